@@ -40,6 +40,10 @@ struct Bug {
     /// What it breaks: the patch's first line.
     breaks: String,
     patch: PathBuf,
+    /// The first file that it changes.
+    file: String,
+    /// The seed that found it, by the table in its simulator's README.
+    seed: Option<u64>,
 }
 
 enum Verdict {
@@ -116,6 +120,7 @@ pub(crate) fn hunt(only: &[String]) -> Result<(), Failed> {
 }
 
 fn bugs(bank: &Bank) -> Result<Vec<Bug>, Failed> {
+    let table = fs::read_to_string(Path::new(root()).join(bank.dir).with_file_name("README.md")).map_err(failed)?;
     let mut found = Vec::new();
     for item in fs::read_dir(Path::new(root()).join(bank.dir)).map_err(failed)? {
         let patch = item.map_err(failed)?.path();
@@ -126,10 +131,19 @@ fn bugs(bank: &Bank) -> Result<Vec<Bug>, Failed> {
         let breaks = text.lines().next().unwrap_or_default().trim_start_matches('#').trim().to_owned();
         let name = patch.file_stem().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
         let patch = fs::canonicalize(&patch).map_err(failed)?;
-        found.push(Bug { name, breaks, patch });
+        let file = text.lines().find_map(|line| line.strip_prefix("+++ ")).unwrap_or_default().to_owned();
+        found.push(Bug { seed: known_seed(&table, &name), name, breaks, patch, file });
     }
-    found.sort_by(|one, other| one.name.cmp(&other.name));
+    // Bugs of one crate follow each other, so that less is built again.
+    found.sort_by(|one, other| (&one.file, &one.name).cmp(&(&other.file, &other.name)));
     Ok(found)
+}
+
+/// A bug that was found "after 7 seeds" was found by seed 6.
+fn known_seed(table: &str, bug: &str) -> Option<u64> {
+    let row = table.lines().find(|line| line.starts_with(&format!("| {bug} |")))?;
+    let after: u64 = row.rsplit('|').nth(1)?.trim().parse().ok()?;
+    after.checked_sub(1).filter(|seed| *seed < SEEDS)
 }
 
 /// Copies what git knows of the tree, and nothing else. What is there from earlier is brought up to date, so that
@@ -177,7 +191,7 @@ fn look_for(bank: &Bank, tree: &Path, scratch: &Path, bug: &Bug) -> Result<Verdi
     if !applied.status.success() {
         return Ok(Verdict::Broken(last_line(&applied.stderr)));
     }
-    let verdict = build_and_run(bank, tree, scratch);
+    let verdict = build_and_run(bank, tree, scratch, bug);
     let reversed = apply(tree, bug, &["--reverse"])?;
     if !reversed.status.success() {
         return Err(Failed(format!("{} cannot be taken out again: {}", bug.name, last_line(&reversed.stderr))));
@@ -214,6 +228,7 @@ fn build(bank: &Bank, tree: &Path, scratch: &Path) -> Result<Result<PathBuf, Str
     let built = steps::command("cargo")
         .current_dir(tree)
         .env("CARGO_TARGET_DIR", &target)
+        .env("CARGO_PROFILE_DEV_DEBUG", "false")
         .args(["build", "--quiet", "--locked", "-p", bank.package])
         .output()
         .map_err(failed)?;
@@ -229,11 +244,18 @@ fn run(bank: &Bank, program: &Path, seeds: Range<u64>) -> Result<Output, Failed>
     Command::new(program).args(bank.run).args(["--seeds", &seeds]).output().map_err(failed)
 }
 
-fn build_and_run(bank: &Bank, tree: &Path, scratch: &Path) -> Result<Verdict, Failed> {
-    match build(bank, tree, scratch)? {
-        Ok(program) => Ok(judge(&run(bank, &program, 0..SEEDS)?)),
-        Err(why) => Ok(Verdict::Broken(why)),
+/// The seed that found the bug before is tried first: it spares hundreds of others while the simulator draws the same.
+fn build_and_run(bank: &Bank, tree: &Path, scratch: &Path, bug: &Bug) -> Result<Verdict, Failed> {
+    let program = match build(bank, tree, scratch)? {
+        Ok(program) => program,
+        Err(why) => return Ok(Verdict::Broken(why)),
+    };
+    if let Some(seed) = bug.seed
+        && let caught @ Verdict::Caught { .. } = judge(&run(bank, &program, seed..seed + 1)?)
+    {
+        return Ok(caught);
     }
+    Ok(judge(&run(bank, &program, 0..SEEDS)?))
 }
 
 /// Both simulators say `seed 7: rule: what is wrong`, the first also when.
@@ -272,4 +294,17 @@ fn failed(error: io::Error) -> Failed {
 fn last_line(bytes: &[u8]) -> String {
     let text = String::from_utf8_lossy(bytes);
     text.lines().rev().find(|line| !line.trim().is_empty()).unwrap_or_default().to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_bug_stands_in_its_simulators_table_with_the_seed_that_finds_it() {
+        assert_eq!(known_seed("| a-b | B. | `r` | 3 |\n| a | A. | `r` | 7 |", "a"), Some(6));
+        for bug in BANKS.iter().flat_map(|bank| bugs(bank).unwrap()) {
+            assert!(bug.seed.is_some(), "{}", bug.name);
+        }
+    }
 }
