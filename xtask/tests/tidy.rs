@@ -151,13 +151,13 @@ fn the_command_line_and_the_api_keep_to_their_doors() {
         |path| path.starts_with("crates/tenure/src/cli/") && !path.ends_with("up.rs"),
         &[
             ("crate::runtime", "speak the public HTTP API"),
-            ("crate::catalog", "speak the public HTTP API"),
+            ("crate::records", "speak the public HTTP API"),
             ("tenure_store", "speak the public HTTP API"),
         ],
     );
     refuse(
         |path| path.starts_with("crates/tenure/src/api/"),
-        &[("crate::runtime", "ask the Door"), ("crate::catalog", "ask the Door"), ("tenure_store", "ask the Door")],
+        &[("crate::runtime", "ask the Backend"), ("crate::records", "ask the Backend"), ("tenure_store", "ask the Backend")],
     );
 }
 
