@@ -22,8 +22,8 @@ use tenure_store_embedded::Remote;
 
 use crate::record::{Record, lock};
 
-/// A watch that is behind a read for so long is deaf: its server is cut off from the others.
-const DEAF: Duration = Duration::from_secs(2);
+/// A watch that is behind a read for so long is stalled: its server is cut off from the others.
+const STALLED: Duration = Duration::from_secs(2);
 
 /// What the watcher knows; clones share it.
 #[derive(Clone)]
@@ -84,7 +84,7 @@ impl Watcher {
         lock(&self.0.changed).elapsed()
     }
 
-    /// One watch, from where the last one ended, until it ends or is found deaf.
+    /// One watch, from where the last one ended, until it ends or is found stalled.
     async fn follow(&self, store: &Remote) {
         let from = Some(self.told()).filter(|told| *told > 0);
         let prefixes = cluster_state_prefixes();
@@ -117,7 +117,7 @@ impl Watcher {
             let Ok(read) = store.read(vec![keys::OFFICE.into()]).await else { continue };
             if self.told() >= read.at.0 {
                 behind = None;
-            } else if behind.get_or_insert_with(Instant::now).elapsed() > DEAF {
+            } else if behind.get_or_insert_with(Instant::now).elapsed() > STALLED {
                 return;
             }
         }

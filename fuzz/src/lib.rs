@@ -7,7 +7,7 @@
 //! `cargo xtask fuzz` hands them to libFuzzer, which makes up inputs.
 
 mod api;
-mod catalog;
+mod records;
 mod codecs;
 mod config;
 mod documents;
@@ -77,9 +77,9 @@ targets! {
     "a peer's later frames, of any kind": wire::peer_message, message_seeds;
     "a record of the consensus log": durable::log_record, record_seeds;
     "a snapshot's file": durable::snapshot, snapshot_seeds;
-    "a key of the store": catalog::catalog_key, key_seeds;
-    "a record of the store, of any kind": catalog::catalog_record, record_seeds;
-    "news that nodes push": catalog::news_push, news_seeds;
+    "a key of the store": records::store_key, key_seeds;
+    "a record of the store, of any kind": records::store_record, record_seeds;
+    "reports that nodes push": records::status_push, news_seeds;
     "a cluster to be planned": placement::placement, seeds;
     "lines of text, in any chunks": codecs::lines, line_seeds;
     "lines of JSON, in any chunks": codecs::ndjson, ndjson_seeds;

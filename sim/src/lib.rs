@@ -1,4 +1,4 @@
-//! The product on an event heap: its machines, its shells, its catalog, its pipelines, its group
+//! The product on an event heap: its machines, its shells, its records, its pipelines, its group
 //! committer and its memory store, as they are, in a world that is drawn from a seed.
 //!
 //! ```text

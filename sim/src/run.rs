@@ -537,7 +537,7 @@ impl Hand {
                 self.around.executor.after(Duration::from_millis(1_100), move || this.around.depot.outage(false));
             }
             What::CutWatches => depot.cut_watches(),
-            What::Deafen => depot.deafen(2),
+            What::Stall => depot.stall(2),
             What::Compact => depot.compact(),
             What::Restore => self.restore(fault.lasts),
             What::SinkDown(n) => {

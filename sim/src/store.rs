@@ -166,18 +166,18 @@ impl SimStore {
         committed
     }
 
-    /// A number for a watch, and the switch that makes it deaf.
+    /// A number for a watch, and the switch that makes it stalled.
     pub fn watch_opened(&self) -> (u64, Arc<AtomicBool>) {
         let mut state = lock(&self.0.state);
         state.numbers += 1;
-        let deaf = Arc::new(AtomicBool::new(false));
+        let stalled = Arc::new(AtomicBool::new(false));
         state.watches.retain(|watch| watch.strong_count() > 0);
-        state.watches.push(Arc::downgrade(&deaf));
-        (state.numbers, deaf)
+        state.watches.push(Arc::downgrade(&stalled));
+        (state.numbers, stalled)
     }
 
-    /// Makes one in `one_in` of the open watches deaf.
-    pub fn deafen(&self, one_in: u64) {
+    /// Makes one in `one_in` of the open watches stalled.
+    pub fn stall(&self, one_in: u64) {
         let state = &mut *lock(&self.0.state);
         for watch in state.watches.iter().filter_map(Weak::upgrade) {
             if state.dice.below(one_in) == 0 {

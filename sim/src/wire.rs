@@ -109,10 +109,10 @@ impl Store for Wire {
             let asked =
                 self.ask(Duration::ZERO, move |depot| depot.memory().watch(prefixes.clone(), from).now_or_never());
             let inner = asked.await.unwrap_or_else(|| Err(silent()))?;
-            let (number, deaf) = self.depot.watch_opened();
+            let (number, stalled) = self.depot.watch_opened();
             self.history.record(Event::Watched { watch: number, said });
             let wire = self.clone();
-            Ok(Box::new(Stream { wire, inner, number, deaf, on_the_way: None, over: false }) as Box<dyn Watch>)
+            Ok(Box::new(Stream { wire, inner, number, stalled, on_the_way: None, over: false }) as Box<dyn Watch>)
         })
     }
 
@@ -158,7 +158,7 @@ struct Stream {
     wire: Wire,
     inner: Box<dyn Watch>,
     number: u64,
-    deaf: Arc<AtomicBool>,
+    stalled: Arc<AtomicBool>,
     /// What the store has sent (or that it sends no more), and how long it is on its way still.
     on_the_way: Option<(Option<Vec<Change>>, Sleep)>,
     over: bool,
@@ -167,7 +167,7 @@ struct Stream {
 impl Stream {
     /// Dropping the future loses nothing: what is on its way stays so.
     async fn receive(&mut self) -> Option<Vec<Change>> {
-        if self.deaf.load(Ordering::Relaxed) {
+        if self.stalled.load(Ordering::Relaxed) {
             // Nothing will ever come; whoever waits has to find that out.
             return pending().await;
         }

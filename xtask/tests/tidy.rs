@@ -157,7 +157,11 @@ fn the_command_line_and_the_api_keep_to_their_doors() {
     );
     refuse(
         |path| path.starts_with("crates/tenure/src/api/"),
-        &[("crate::runtime", "ask the Backend"), ("crate::records", "ask the Backend"), ("tenure_store", "ask the Backend")],
+        &[
+            ("crate::runtime", "ask the Backend"),
+            ("crate::records", "ask the Backend"),
+            ("tenure_store", "ask the Backend"),
+        ],
     );
 }
 

@@ -187,15 +187,15 @@ impl Session {
 }
 
 /// How long a watch may stay behind a revision that a renewal's answer reported.
-pub const DEAF_AFTER: Duration = Duration::from_secs(1);
+pub const STALLED_AFTER: Duration = Duration::from_secs(1);
 
-/// Finds a watch that has gone deaf: a renewal proves that a revision was committed, and the watch
+/// Finds a watch that has stalled: a renewal proves that a revision was committed, and the watch
 /// has not reached it in time.
 #[derive(Clone, Debug, Default)]
 pub struct Hearing {
     at: Revision,
     awaited: Option<Awaited>,
-    deaf: bool,
+    stalled: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -212,7 +212,7 @@ impl Hearing {
         self.at = self.at.max(at);
         if self.awaited.as_ref().is_some_and(|awaited| self.at >= awaited.revision) {
             self.awaited = None;
-            self.deaf = false;
+            self.stalled = false;
         }
     }
 
@@ -231,12 +231,12 @@ impl Hearing {
         }
     }
 
-    /// True each time the watch should be reopened: when it is found deaf and brings nothing, and
-    /// again each [`DEAF_AFTER`] until it does.
+    /// True each time the watch should be reopened: when it is found stalled and brings nothing, and
+    /// again each [`STALLED_AFTER`] until it does.
     pub fn must_reopen(&mut self, now: Moment) -> bool {
-        let Some(awaited) = self.awaited.as_mut().filter(|a| now >= a.since.after(DEAF_AFTER)) else { return false };
-        self.deaf = true;
-        let mute = now >= awaited.stirred.after(DEAF_AFTER);
+        let Some(awaited) = self.awaited.as_mut().filter(|a| now >= a.since.after(STALLED_AFTER)) else { return false };
+        self.stalled = true;
+        let mute = now >= awaited.stirred.after(STALLED_AFTER);
         if mute {
             awaited.stirred = now;
         }
@@ -244,8 +244,8 @@ impl Hearing {
     }
 
     /// True while the watch is known to be behind; nothing new is taken until then.
-    pub fn is_deaf(&self) -> bool {
-        self.deaf
+    pub fn is_stalled(&self) -> bool {
+        self.stalled
     }
 
     /// The revision the watch has reached.
@@ -327,18 +327,18 @@ mod tests {
     }
 
     #[test]
-    fn a_deaf_watch_is_found_and_until_it_hears_nothing_new_is_taken() {
+    fn a_stalled_watch_is_found_and_until_it_hears_nothing_new_is_taken() {
         let mut h = Hearing::default();
         h.heard(Revision(5));
         h.expect(Moment(0), Revision(5));
         assert!(!h.must_reopen(Moment(9999)), "it has already heard");
         h.expect(Moment(10_000), Revision(6));
         assert!(!h.must_reopen(Moment(10_999)));
-        assert!(h.must_reopen(Moment(11_000)) && h.is_deaf());
+        assert!(h.must_reopen(Moment(11_000)) && h.is_stalled());
         assert!(!h.must_reopen(Moment(11_500)), "asked once a second");
         assert!(h.must_reopen(Moment(12_000)));
         h.heard(Revision(6));
-        assert!(!h.is_deaf() && !h.must_reopen(Moment(99_999)));
+        assert!(!h.is_stalled() && !h.must_reopen(Moment(99_999)));
     }
 
     #[test]
@@ -349,7 +349,7 @@ mod tests {
             h.stirs(Moment(now));
             assert!(!h.must_reopen(Moment(now)), "it is still being told");
         }
-        assert!(h.is_deaf(), "but what it has told is old");
+        assert!(h.is_stalled(), "but what it has told is old");
         assert!(h.must_reopen(Moment(3900)), "now it is stuck");
     }
 }

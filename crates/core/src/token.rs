@@ -5,7 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 /// `(lineage, epoch, attempt)`, compared in that order. A sink takes writes only under the
-/// greatest token it has seen for a flow (reliability §1.5 of the project's research).
+/// greatest token it has seen for a flow.
 ///
 /// * `lineage` rises when the coordination store was restored or its quorum forced (Unix seconds), and when a
 ///   person has it take over from another store's history;

@@ -35,7 +35,7 @@ struct Feed {
     prefixes: Prefixes,
     /// The last revision up to which the reader was told everything.
     told: Revision,
-    deaf: bool,
+    stalled: bool,
 }
 
 /// Which feeds want which keys: to feed a key costs a look-up per distinct length of prefix, not
@@ -77,12 +77,12 @@ impl WatchHub {
             None => list(state, &prefixes),
         };
         let queue = Arc::new(Queue::opened_with(opening));
-        self.register(Feed { queue: Arc::downgrade(&queue), prefixes, told: state.revision(), deaf: false });
+        self.register(Feed { queue: Arc::downgrade(&queue), prefixes, told: state.revision(), stalled: false });
         Box::new(Reader(queue))
     }
 
     /// Tells every watch that has not heard of it how far the store has come. To be called every
-    /// [`PROGRESS_EVERY`](crate::PROGRESS_EVERY), so that a reader at rest knows that it is not deaf.
+    /// [`PROGRESS_EVERY`](crate::PROGRESS_EVERY), so that a reader at rest knows that it is not stalled.
     pub fn tick(&mut self) {
         let behind: Vec<FeedId> =
             self.feeds.iter().filter(|(_, feed)| feed.is_behind(self.published)).map(|(id, _)| *id).collect();
@@ -97,9 +97,9 @@ impl WatchHub {
         self.wanted = Wanted::default();
     }
 
-    /// Makes every watch of now deaf: it stays open and hears nothing more. For tests of readers.
-    pub fn deafen(&mut self) {
-        self.feeds.values_mut().for_each(|feed| feed.deaf = true);
+    /// Makes every watch of now stalled: it stays open and hears nothing more. For tests of readers.
+    pub fn stall(&mut self) {
+        self.feeds.values_mut().for_each(|feed| feed.stalled = true);
     }
 
     /// How many watches are open.
@@ -148,7 +148,7 @@ impl Feed {
 
     /// Whether the watch goes on.
     fn push(&self, batches: Vec<Vec<Change>>) -> bool {
-        self.queue.upgrade().is_some_and(|queue| self.deaf || queue.push(batches))
+        self.queue.upgrade().is_some_and(|queue| self.stalled || queue.push(batches))
     }
 }
 
@@ -294,11 +294,11 @@ mod tests {
     }
 
     #[test]
-    fn a_deaf_watch_hears_nothing_and_does_not_end() {
+    fn a_stalled_watch_hears_nothing_and_does_not_end() {
         let (mut state, mut hub) = (StoreState::new(), WatchHub::new());
         let mut watch = hub.open(&state, keys(&["a"]), None);
         ready(&mut watch);
-        hub.deafen();
+        hub.stall();
         put(&mut state, "a", b"1");
         hub.publish(&state);
         hub.tick();

@@ -16,7 +16,7 @@ pub struct LeaseId(pub u64);
 pub enum Renewal {
     /// The lease lives on, at least its time to live from the receipt of the renewal.
     Alive {
-        /// A revision that was committed when the answer was made, for finding deaf watches.
+        /// A revision that was committed when the answer was made, for finding stalled watches.
         committed: Revision,
     },
     /// The lease has ended, by a commit, or there never was one of that id. Final.

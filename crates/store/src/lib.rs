@@ -51,7 +51,7 @@
 //! 10. A renewal is answered only by who can prove to hold the leases' time at a moment after its
 //!     receipt. `Alive` carries a revision that was committed when the answer was made, not older
 //!     than any commit acknowledged before the renewal began: a watch that does not reach it soon
-//!     is deaf.
+//!     is stalled.
 //!
 //! Engines differ in speed, in how much history they keep, in how soon after its time a lease
 //! ends, and in nothing else that a caller can see.
@@ -89,7 +89,7 @@ pub use lease::{LeaseId, Renewal};
 pub use txn::{Committed, Guard, KEY_MAX, Op, TXN_BYTES_MAX, TXN_GUARDS_MAX, TXN_OPS_MAX, Txn, Unavailable, VALUE_MAX};
 
 /// How long a watch may be left without progress while others commit. A reader may call a watch
-/// deaf that is several times as far behind a renewal's answer.
+/// stalled that is several times as far behind a renewal's answer.
 pub const PROGRESS_EVERY: Duration = Duration::from_millis(250);
 
 /// What an engine is to its users. Object-safe: an engine travels as `Arc<dyn Store>`.

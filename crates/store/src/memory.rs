@@ -91,9 +91,9 @@ impl Memory {
         self.inner().hub.cut();
     }
 
-    /// Makes every open watch deaf: it stays open and hears nothing more.
-    pub fn deafen_watches(&self) {
-        self.inner().hub.deafen();
+    /// Makes every open watch stalled: it stays open and hears nothing more.
+    pub fn stall_watches(&self) {
+        self.inner().hub.stall();
     }
 
     /// The last revision, without asking the store (it answers in an outage, too).

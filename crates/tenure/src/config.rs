@@ -106,7 +106,7 @@ pub struct Config {
 }
 
 /// Where a node's API is, and what callers need.
-pub struct Door {
+pub struct OwnApi {
     /// Where it listens.
     pub api: SocketAddr,
     /// Where the cluster's secret is, if it has one.
@@ -147,12 +147,12 @@ impl RawConfig {
     ///
     /// # Errors
     /// What is wrong with that.
-    pub fn door(self) -> Result<Door, Vec<String>> {
+    pub fn own_api(self) -> Result<OwnApi, Vec<String>> {
         let mut wrong = Vec::new();
         let api = address("api", self.api.as_deref(), API, &mut wrong);
         let secret = secret(self.secret, self.secret_file.as_deref(), &mut wrong);
         let insecure = self.insecure.unwrap_or(false);
-        if wrong.is_empty() { Ok(Door { api, secret, insecure }) } else { Err(wrong) }
+        if wrong.is_empty() { Ok(OwnApi { api, secret, insecure }) } else { Err(wrong) }
     }
 
     /// Checks everything.

@@ -183,9 +183,9 @@ impl Registry {
         if let Some(hub) = known {
             return (flows, Ok(hub));
         }
-        let rack = Arc::clone(self);
+        let registry = Arc::clone(self);
         let hub = tokio::select! {
-            hub = self.opening.clone().elsewhere(move || rack.hub(&spec.sink)) => hub,
+            hub = self.opening.clone().elsewhere(move || registry.hub(&spec.sink)) => hub,
             () = self.world.sleep(RESOLVE_MAX) => Err(Reason::new(
                 Code::SinkUnreachable,
                 "the files that say where the sink is could not be read in time; is their disk well?",
@@ -197,20 +197,20 @@ impl Registry {
 
 impl SinkOpener for Sinks {
     fn open(&self, spec: Arc<Spec>) -> BoxFuture<'static, Result<Arc<dyn FlowSink>, Reason>> {
-        let rack = Arc::clone(&self.0);
-        Box::pin(self.0.opening.clone().elsewhere(move || rack.door(&spec)))
+        let registry = Arc::clone(&self.0);
+        Box::pin(self.0.opening.clone().elsewhere(move || registry.door(&spec)))
     }
 
     /// A sink that does not answer leaves its own flows without a word and no others. Where a hub
     /// is open, no file is read to find it again.
     fn look(&self, flows: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, Looked> {
-        let rack = Arc::clone(&self.0);
+        let registry = Arc::clone(&self.0);
         Box::pin(async move {
             let mut places: HashMap<Option<Database>, (Arc<Spec>, Vec<FlowId>)> = HashMap::new();
             for (flow, spec) in flows {
                 places.entry(spec.sink.database()).or_insert_with(|| (spec, Vec::new())).1.push(flow);
             }
-            let found = places.into_iter().map(|(database, (spec, flows))| rack.find(database, spec, flows));
+            let found = places.into_iter().map(|(database, (spec, flows))| registry.find(database, spec, flows));
             let mut looked = Looked::new();
             let mut hubs: Vec<(Arc<dyn Hub>, Vec<FlowId>)> = Vec::new();
             for (flows, hub) in join_all(found).await {

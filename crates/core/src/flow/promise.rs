@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::spec::{Document, Hello, Readers, Sink, Source, placeholders};
 
-/// What happens to data across a hand-over or a crash (reliability §2.3 of the project's research).
+/// What happens to data across a hand-over or a crash.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Replay {

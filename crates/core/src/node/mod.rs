@@ -184,8 +184,8 @@ impl NodeMachine {
     }
 
     /// True while the inbox is known to be behind.
-    pub fn is_deaf(&self) -> bool {
-        self.hearing.is_deaf()
+    pub fn is_stalled(&self) -> bool {
+        self.hearing.is_stalled()
     }
 
     /// True while flows wait for their turn to start.

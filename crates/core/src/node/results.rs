@@ -96,7 +96,7 @@ impl NodeMachine {
 
     /// True if another node may have this flow by now and we would not know.
     fn may_have_a_successor(&self, flow: &FlowId, ours: Token) -> bool {
-        self.standing != Standing::Live || self.hearing.is_deaf() || !self.is_to_run(flow, ours)
+        self.standing != Standing::Live || self.hearing.is_stalled() || !self.is_to_run(flow, ours)
     }
 
     fn is_to_run(&self, flow: &FlowId, ours: Token) -> bool {
@@ -107,7 +107,7 @@ impl NodeMachine {
     fn doubt_is_due(&mut self, now: Moment, flow: &FlowId) {
         let (has_heard, is_ours) = match self.flows.get(flow).and_then(|local| local.doubted) {
             Some((until, _, ours)) if until <= now => {
-                (self.standing == Standing::Live && !self.hearing.is_deaf(), self.is_to_run(flow, ours))
+                (self.standing == Standing::Live && !self.hearing.is_stalled(), self.is_to_run(flow, ours))
             }
             _ => return,
         };

@@ -113,6 +113,6 @@ impl NodeMachine {
 
     /// Nothing new is taken while the session is doubtful, or what is heard of it is old.
     pub(super) fn may_start(&self) -> bool {
-        self.standing == Standing::Live && !self.hearing.is_deaf()
+        self.standing == Standing::Live && !self.hearing.is_stalled()
     }
 }

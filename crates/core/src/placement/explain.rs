@@ -4,7 +4,7 @@ use std::fmt;
 
 use super::{
     input::{Labels, PlacementInput, SlotState},
-    layout::Board,
+    layout::Layout,
 };
 use crate::{
     flow::{Reason, reason::Code},
@@ -59,7 +59,7 @@ impl NoPlace {
     }
 
     /// What was in the way of a flow that the layout offered no room.
-    pub(crate) fn find(view: &PlacementInput, layout: &Board<'_>, flow: u32) -> NoPlace {
+    pub(crate) fn find(view: &PlacementInput, layout: &Layout<'_>, flow: u32) -> NoPlace {
         let require = &view.requires[layout.flow(flow).require as usize];
         if view.nodes.is_empty() {
             return NoPlace::NoNodes;
@@ -81,7 +81,7 @@ impl NoPlace {
     }
 }
 
-fn full(view: &PlacementInput, layout: &Board<'_>, flow: u32, open: &[u32]) -> NoPlace {
+fn full(view: &PlacementInput, layout: &Layout<'_>, flow: u32, open: &[u32]) -> NoPlace {
     let left = |node: u32| view.nodes[node as usize].capacity.map_or(u64::MAX, |c| c.saturating_sub(layout.load(node)));
     let widest = open.iter().copied().max_by_key(|node| (left(*node), std::cmp::Reverse(*node))).unwrap_or(0);
     NoPlace::Full {

@@ -120,7 +120,7 @@ impl PlacementInput {
                 Override::AsRecorded => as_recorded(),
                 Override::Stuck => {
                     let place = as_recorded();
-                    builder.keep_node_for(&records, place.as_ref());
+                    builder.keep_room_for(&records, place.as_ref());
                     place
                 }
                 Override::Given(assignment) => builder.given(assignment),
@@ -227,7 +227,7 @@ impl<'p> Builder<'p> {
         self.nodes.get(at).map(|node| Location::MovingTo(*node))
     }
 
-    fn keep_node_for(&mut self, records: &Records<'p>, place: Option<&Location>) {
+    fn keep_room_for(&mut self, records: &Records<'p>, place: Option<&Location>) {
         let holder = records.assignment.filter(|a| a.value.is_out()).and_then(|a| self.nodes.get(&a.value.node));
         let Some(holder) = holder.filter(|holder| place != Some(&Location::MovingTo(**holder))) else { return };
         let capacity = &mut self.view.nodes[*holder as usize].capacity;

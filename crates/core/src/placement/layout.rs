@@ -9,7 +9,7 @@ use super::{
 };
 
 /// See the module's head. Only open nodes are ever offered; a closed one may be sat in.
-pub(crate) struct Board<'v> {
+pub(crate) struct Layout<'v> {
     view: &'v PlacementInput,
     /// The weight in each node.
     load: Vec<u64>,
@@ -35,9 +35,9 @@ pub(crate) struct Board<'v> {
     era: u64,
 }
 
-impl<'v> Board<'v> {
-    pub(crate) fn new(view: &'v PlacementInput) -> Board<'v> {
-        let mut layout = Board {
+impl<'v> Layout<'v> {
+    pub(crate) fn new(view: &'v PlacementInput) -> Layout<'v> {
+        let mut layout = Layout {
             view,
             load: vec![0; view.nodes.len()],
             at: vec![None; view.flows.len()],
@@ -69,8 +69,8 @@ impl<'v> Board<'v> {
         }
         for (class, nodes) in self.nodes.iter().enumerate() {
             nodes.iter().for_each(|node| self.member[*node as usize].push(class as u32));
-            let with_node = nodes.iter().filter(|node| has_node(&self.view.nodes[**node as usize], 0));
-            self.lightest.push(with_node.map(|node| (0, *node)).collect());
+            let with_room = nodes.iter().filter(|node| has_room(&self.view.nodes[**node as usize], 0));
+            self.lightest.push(with_room.map(|node| (0, *node)).collect());
         }
     }
 
@@ -205,7 +205,7 @@ impl<'v> Board<'v> {
 
     fn weigh(&mut self, node: u32, load: u64) {
         let was = std::mem::replace(&mut self.load[node as usize], load);
-        let offered = has_node(&self.view.nodes[node as usize], load);
+        let offered = has_room(&self.view.nodes[node as usize], load);
         if load < was && self.view.nodes[node as usize].capacity.is_some() {
             self.era += 1;
         }
@@ -220,6 +220,6 @@ impl<'v> Board<'v> {
 }
 
 /// True if at least the lightest flow has space.
-fn has_node(node: &NodeSlot, load: u64) -> bool {
+fn has_room(node: &NodeSlot, load: u64) -> bool {
     node.capacity.is_none_or(|most| load < most)
 }

@@ -9,7 +9,7 @@ use std::{
 use super::{
     explain::NoPlace,
     input::{FlowSlot, Location, PlacementInput, SlotState},
-    layout::Board,
+    layout::Layout,
     policy::Policy,
 };
 use crate::{
@@ -81,12 +81,12 @@ pub fn preview(cluster_state: &ClusterState, policy: &Policy) -> Plan {
 pub fn can_have(cluster_state: &ClusterState, flow: &FlowId, node: &NodeName) -> Result<(), NoPlace> {
     let view = PlacementInput::build(cluster_state);
     match (view.node(node), view.flows.binary_search_by(|slot| slot.id.cmp(flow))) {
-        (Some(node), Ok(flow)) => has_node(view, node, flow),
+        (Some(node), Ok(flow)) => has_room(view, node, flow),
         (None, _) | (_, Err(_)) => Err(NoPlace::NoNodes),
     }
 }
 
-fn has_node(mut view: PlacementInput, node: u32, flow: usize) -> Result<(), NoPlace> {
+fn has_room(mut view: PlacementInput, node: u32, flow: usize) -> Result<(), NoPlace> {
     let id = &view.flows[flow].id;
     // Only that node is left, so that what is in the way is said of it and of nothing else.
     let own = |place: &Location| matches!(place, Location::On { node: at, .. } | Location::MovingTo(at) if *at == node);
@@ -128,7 +128,7 @@ pub fn plan(view: &PlacementInput, policy: &Policy) -> Plan {
 /// The work in progress.
 struct Planner<'v> {
     view: &'v PlacementInput,
-    layout: Board<'v>,
+    layout: Layout<'v>,
     /// By flow: why it moves, if for another reason than evening out.
     why: Vec<Option<Why>>,
     /// By flow: whether it may be moved to even things out.
@@ -145,7 +145,7 @@ impl<'v> Planner<'v> {
         let flows = view.flows.len();
         Planner {
             view,
-            layout: Board::new(view),
+            layout: Layout::new(view),
             why: vec![None; flows],
             free: vec![false; flows],
             unplaced: Vec::new(),
@@ -391,7 +391,7 @@ impl<'v> Planner<'v> {
             (Some(_), Why::Balance { .. }) => 2,
             (Some(_), _) => 1,
         });
-        plan.moves = self.as_node_is_made(plan.moves);
+        plan.moves = self.as_room_is_made(plan.moves);
         for flow in unplaced {
             let at = self.layout.at(flow);
             plan.unplaced.push(Unplaced {
@@ -409,7 +409,7 @@ impl<'v> Planner<'v> {
 
     /// Puts behind others what they make room for, so that no prefix gives away room that nobody was told
     /// to leave. A flow on its way out does not count any more.
-    fn as_node_is_made(&self, moves: Vec<Move>) -> Vec<Move> {
+    fn as_room_is_made(&self, moves: Vec<Move>) -> Vec<Move> {
         let mut loads = self.before.clone();
         let (mut ordered, mut waiting) = (Vec::with_capacity(moves.len()), moves);
         loop {

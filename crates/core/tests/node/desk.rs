@@ -34,7 +34,7 @@ pub(crate) struct Desk {
     /// What is in the inbox, as the store has it.
     inbox: BTreeMap<FlowId, (InboxOrder, Revision)>,
     /// The watch brings nothing.
-    deaf: bool,
+    stalled: bool,
     renewals: Renewals,
     asked_at: Moment,
     renewal_fails_at: Option<Moment>,
@@ -61,7 +61,7 @@ impl Default for Desk {
             machine: NodeMachine::new(setup),
             revision: 0,
             inbox: BTreeMap::new(),
-            deaf: false,
+            stalled: false,
             renewals: Renewals::ByHand,
             asked_at: Moment(0),
             renewal_fails_at: None,
@@ -113,7 +113,7 @@ impl Desk {
             ["revert", flow] => self.change(flow, revert),
             ["take", flows] => each(flows).for_each(|flow| self.take(&flow)),
             // The watch.
-            ["deaf"] => self.deaf = true,
+            ["stalled"] => self.stalled = true,
             ["hear"] => self.hear(),
             ["begin"] => self.tell(Input::InboxBegin),
             ["has", flow] => self.has(&id(flow)),
@@ -287,7 +287,7 @@ impl Desk {
     // --- orders --------------------------------------------------------------------------------
 
     fn deliver(&mut self, input: Input) {
-        if !self.deaf {
+        if !self.stalled {
             self.tell(input);
         }
     }
@@ -358,7 +358,7 @@ impl Desk {
 
     /// The watch is opened anew and lists what there is.
     fn hear(&mut self) {
-        self.deaf = false;
+        self.stalled = false;
         self.tell(Input::InboxBegin);
         let flows: Vec<FlowId> = self.inbox.keys().cloned().collect();
         flows.iter().for_each(|flow| self.has(flow));
@@ -418,9 +418,9 @@ impl Desk {
 
     fn show(&mut self) {
         let session = self.machine.session().map_or("no session".to_owned(), |session| session.to_string());
-        let deaf = if self.machine.is_deaf() { ", deaf" } else { "" };
+        let stalled = if self.machine.is_stalled() { ", stalled" } else { "" };
         let left = if self.machine.has_left() { ", has left" } else { "" };
-        self.said.push(format!("{}, {session}{deaf}{left}", self.machine.standing()));
+        self.said.push(format!("{}, {session}{stalled}{left}", self.machine.standing()));
         let mut flows: Vec<_> = self.machine.flows().iter().collect();
         flows.sort_by_key(|(flow, _)| (flow.as_str().len(), *flow));
         self.said.extend(flows.into_iter().map(|(flow, local)| shown(flow, local)));

@@ -80,7 +80,7 @@ impl Servers {
     }
 
     /// Where to open a watch. A reader that goes on from a revision has given up the watch it had:
-    /// that server may be deaf (it answers and passes requests on, but hears nothing new), so it
+    /// that server may be stalled (it answers and passes requests on, but hears nothing new), so it
     /// comes last.
     pub(super) fn order_to_watch(&self, ask: &WatchAsk) -> Vec<String> {
         let mut order = self.order.clone();

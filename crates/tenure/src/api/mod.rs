@@ -57,8 +57,8 @@ pub const BULK_MAX: usize = 64 * 1024 * 1024;
 
 /// What answers: this node itself, or a server on its behalf.
 pub enum Front {
-    /// A server's own door.
-    Door(Arc<dyn Backend>),
+    /// A server answers by itself.
+    Server(Arc<dyn Backend>),
     /// A worker does not know the cluster's state.
     Relay(Box<Relay>),
 }
@@ -88,7 +88,7 @@ pub async fn serve(listener: TcpListener, front: impl Future<Output = Front>, se
     let waiting = Router::new().fallback(answer).with_state(Arc::clone(&behind));
     let found = async {
         let router = match front.await {
-            Front::Door(backend) => router(backend, settings),
+            Front::Server(backend) => router(backend, settings),
             Front::Relay(relay) => relay::router(*relay, &settings),
         };
         behind.get_or_init(|| router);

@@ -656,7 +656,7 @@ fn worker(servers: Vec<String>) -> Front {
 #[tokio::test]
 async fn a_worker_relays_to_the_first_server_that_answers() {
     let backend = Arc::new(FakeBackend::new());
-    let live = server(Front::Door(backend.clone())).await;
+    let live = server(Front::Server(backend.clone())).await;
     let dead = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string();
     let worker = server(worker(vec![dead, live])).await;
     let client = http::plain().redirect(reqwest::redirect::Policy::none()).build().unwrap();

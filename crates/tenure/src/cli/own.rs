@@ -3,7 +3,7 @@
 use clap::{Args as _, FromArgMatches as _};
 
 use crate::{
-    config::{Door, RawConfig},
+    config::{OwnApi, RawConfig},
     identity::{
         access::{Access, AccessRole, day},
         secret::{SecretSource, Secrets},
@@ -12,7 +12,7 @@ use crate::{
 
 /// What a command needs to know of it.
 pub(super) struct Own {
-    door: Door,
+    settings: OwnApi,
     /// The cluster's secret, if this machine has it.
     pub(super) secrets: Option<Secrets>,
 }
@@ -26,18 +26,18 @@ impl Own {
         let up = super::without_empty_variables(RawConfig::augment_args(clap::Command::new("up")));
         let given = up.try_get_matches_from(["up"]).and_then(|found| RawConfig::from_arg_matches(&found));
         let given = given.map_err(|error| error.to_string())?;
-        let door = given.with_file().and_then(RawConfig::door).map_err(|complaints| complaints.join("; "))?;
-        let secrets = door.secret.as_ref().map(SecretSource::read).transpose()?;
-        Ok(Own { door, secrets })
+        let settings = given.with_file().and_then(RawConfig::own_api).map_err(|complaints| complaints.join("; "))?;
+        let secrets = settings.secret.as_ref().map(SecretSource::read).transpose()?;
+        Ok(Own { settings, secrets })
     }
 
     /// Where its API is called from here.
     pub(super) fn url(&self) -> String {
-        let mut api = self.door.api;
+        let mut api = self.settings.api;
         if api.ip().is_unspecified() {
             api.set_ip([127, 0, 0, 1].into());
         }
-        let protected = !self.door.api.ip().is_loopback() && self.secrets.is_some() && !self.door.insecure;
+        let protected = !self.settings.api.ip().is_loopback() && self.secrets.is_some() && !self.settings.insecure;
         format!("{}://{api}", if protected { "https" } else { "http" })
     }
 

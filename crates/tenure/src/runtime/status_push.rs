@@ -24,7 +24,7 @@ use tokio::{
 use tracing::{debug, warn};
 
 use super::{
-    engine::{Engine, NewsSender},
+    engine::{Engine, StatusSender},
     motions::{Heard, Neighbours},
     reporter::{Newcomers, Push},
 };
@@ -45,7 +45,7 @@ const DROPPED: usize = 40;
 const NEXT_DIAL: Duration = Duration::from_millis(5);
 
 /// The lines to the other servers, by address.
-type Senders = Arc<Mutex<HashMap<String, NewsSender>>>;
+type Senders = Arc<Mutex<HashMap<String, StatusSender>>>;
 
 /// Where a node's news goes, whether somebody new listens there, and who else can be reached. `read_model` is this
 /// node's own, if it is a server.
@@ -91,7 +91,7 @@ async fn keep_senders(engine: Engine, senders: Senders, newcomers: Newcomers) {
             for addr in servers {
                 senders.entry(addr.clone()).or_insert_with(|| {
                     let newcomers = Arc::clone(&newcomers);
-                    engine.news_sender(&addr, move || newcomers.store(true, Ordering::Relaxed))
+                    engine.status_sender(&addr, move || newcomers.store(true, Ordering::Relaxed))
                 });
             }
         }

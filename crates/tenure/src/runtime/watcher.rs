@@ -1,4 +1,4 @@
-//! A watch that is kept open: opened again when it ends, and when it has gone deaf.
+//! A watch that is kept open: opened again when it ends, and when it has stalled.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,7 +16,7 @@ use crate::{
 
 /// How long a watch that could not be opened, or has ended, waits before the next try.
 const REOPEN_AFTER: Duration = Duration::from_millis(200);
-/// How often it is asked whether a silent watch is deaf.
+/// How often it is asked whether a silent watch is stalled.
 const DOUBT_EVERY: Duration = Duration::from_millis(250);
 
 /// See the module's head. Dropping it ends the watch.
@@ -34,7 +34,7 @@ pub struct Watcher {
 
 impl Watcher {
     /// Listens to these prefixes; `what` names it in the log. `committed` is what the renewals of the
-    /// node's session prove to be committed: a watch that does not reach it soon is deaf.
+    /// node's session prove to be committed: a watch that does not reach it soon is stalled.
     pub fn new(
         what: &'static str,
         world: Arc<dyn World>,
@@ -106,7 +106,7 @@ impl Watcher {
 
 #[cfg(test)]
 mod tests {
-    use tenure_core::session::DEAF_AFTER;
+    use tenure_core::session::STALLED_AFTER;
     use tenure_store::{Committed, Txn, memory::Memory};
     use tokio::{runtime::Handle, time::timeout};
 
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_deaf_watch_is_opened_again_once_something_is_known_to_be_committed() {
+    async fn a_stalled_watch_is_opened_again_once_something_is_known_to_be_committed() {
         let store = Arc::new(Memory::new());
         let (known, knows) = watch::channel(put(&store, "a/1").await);
         let world = Arc::new(TokioWorld::on(Handle::current()));
@@ -129,12 +129,12 @@ mod tests {
         let list = watcher.next().await;
         assert!(matches!(list.first(), Some(Change::Begin)), "{list:?}");
 
-        store.deafen_watches();
+        store.stall_watches();
         let committed = put(&store, "a/2").await;
         // As far as anybody knows, nothing is missed.
-        assert!(timeout(DEAF_AFTER * 2, watcher.next()).await.is_err());
+        assert!(timeout(STALLED_AFTER * 2, watcher.next()).await.is_err());
         known.send_replace(committed);
-        let heard = timeout(DEAF_AFTER * 30, watcher.next()).await.expect("it hears again");
+        let heard = timeout(STALLED_AFTER * 30, watcher.next()).await.expect("it hears again");
         assert!(matches!(heard.first(), Some(Change::Put(entry)) if entry.key == "a/2".into()), "{heard:?}");
     }
 }

@@ -99,7 +99,7 @@ fn a_request_is_refused_for_what_is_in_its_way_on_that_node() {
     let fits = |change: &dyn Fn(&mut PlacementInput)| {
         let mut view = world(2, [on(0), on(1), on(1)]);
         change(&mut view);
-        has_node(view, 1, 0)
+        has_room(view, 1, 0)
     };
     assert_eq!(fits(&|_| ()), Ok(()));
     assert_eq!(fits(&|view| view.nodes[1].capacity = Some(3)), Ok(()));
@@ -214,7 +214,7 @@ fn a_node_over_its_capacity_lets_go_of_as_little_as_will_do() {
 }
 
 #[test]
-fn a_flow_is_given_only_when_there_is_node_for_it() {
+fn a_flow_is_given_only_when_there_is_room_for_it() {
     // The new one weighs 3 and needs a label that only the full node has.
     let mut view = world(2, [Location::Nowhere(Why::New), on(0), on(0)]);
     view.nodes[0].labels = [("zone".into(), "eu".into())].into();

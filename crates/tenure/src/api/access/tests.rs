@@ -35,7 +35,7 @@ async fn served_at(open: bool, loopback_only: bool) -> String {
     let addr = port.local_addr().unwrap().to_string();
     let identity = Identity::new("n1", Vec::new(), &SecretSource::Variable(secrets(SECRET)), None, open).unwrap();
     let settings = ApiSettings { loopback_only, identity: Some(identity), ..settings() };
-    tokio::spawn(serve(port, std::future::ready(Front::Door(backend)), settings));
+    tokio::spawn(serve(port, std::future::ready(Front::Server(backend)), settings));
     addr
 }
 

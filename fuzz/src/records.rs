@@ -22,7 +22,7 @@ use tenure_store::{Change, Entry, Key};
 use crate::draw::Draw;
 
 /// A key names one thing, and that thing has that key.
-pub(crate) fn catalog_key(data: &[u8]) {
+pub(crate) fn store_key(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     let Some(kind) = keys::parse(text) else { return };
     let written: Key = match kind {
@@ -47,7 +47,7 @@ pub(crate) fn catalog_key(data: &[u8]) {
 const KEYS: [&str; 8] = ["flow/a", "node/a", "cordon/a", "assign/a", "verdict/a", "inbox/n/a", "office", "cluster"];
 
 /// A record of any kind.
-pub(crate) fn catalog_record(data: &[u8]) {
+pub(crate) fn store_record(data: &[u8]) {
     let mut draw = Draw::new(data);
     let kind = draw.below(KEYS.len());
     let bytes = draw.rest();
@@ -87,7 +87,7 @@ fn again<T: Serialize + DeserializeOwned + PartialEq + std::fmt::Debug>(bytes: &
 }
 
 /// Pushes of news, one per line, in the order in which they come.
-pub(crate) fn news_push(data: &[u8]) {
+pub(crate) fn status_push(data: &[u8]) {
     let mut statuses = Statuses::default();
     let mut now = Moment(1000);
     for line in data.split(|b| *b == b'\n') {
