@@ -76,8 +76,9 @@ pub(crate) async fn recover(
             return Err(EngineError::Config { why });
         }
     }
-    warn!("this server founds a new cluster from its data in {:?}", recovery.silence);
-    tokio::time::sleep(recovery.silence).await;
+    let silence = applied.state.silence(recovery.silence);
+    warn!("this server founds a new cluster from its data in {silence:?}");
+    tokio::time::sleep(silence).await;
 
     let before = applied.last.map_or((0, 0), |last| (last.leader_id.term, last.index));
     let term = loaded.vote.as_ref().map_or(0, |vote| vote.leader_id().term).max(before.0) + 1;

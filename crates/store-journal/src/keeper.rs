@@ -252,7 +252,7 @@ impl Keeper {
                 Ok(None) => (),
                 Err(why) => return Err(draft.undone(why)),
             }
-            if self.end(draft.tag).0 != mark || Instant::now() >= until {
+            if self.end(draft.tag) != (mark, before) || Instant::now() >= until {
                 return Ok(Placed::Taken(draft));
             }
             sleep(AGAIN).await;

@@ -1,5 +1,5 @@
 //! PostgreSQL: one table, one statement for each verb. No transaction is left open, no statement is prepared by name, and
-//! nothing is set for a session, so a pooler may be in between.
+//! nothing depends on a session, so a pooler may be in between.
 
 mod line;
 

@@ -47,7 +47,7 @@ impl Keeper {
             self.pause = None;
             return Ok(());
         };
-        let silence = self.shared.settings.recovery.silence;
+        let silence = self.shared.seen().replica.state.silence(self.shared.settings.recovery.silence);
         let pause = self.pause.get_or_insert_with(|| {
             error!(
                 "the database has forgotten acknowledged commits; the cluster goes on with what is left in {silence:?}"
@@ -90,11 +90,13 @@ impl Keeper {
         self.say(Entry::Resumed).await
     }
 
-    /// Puts an entry right after the last one that this server knows. False if another one is there.
+    /// Puts an entry right after the last one that this server knows. False if another one is there or behind it, or if
+    /// it took so long that others may have gone on: then the silence begins anew.
     async fn say(&mut self, entry: Entry) -> Result<bool, Trouble> {
         let until = self.until();
+        let (began, at) = (Instant::now(), self.shared.seen().replica.next());
         match self.place(Draft::of(entry), until).await {
-            Ok(Placed::Here(_)) => Ok(true),
+            Ok(Placed::Here(_)) => Ok(self.shared.seen().replica.next() == at + 1 && began.elapsed() <= UNSEEN),
             Ok(Placed::Taken(_)) => Ok(false),
             Err(undone) => Err(undone.why),
         }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tokio::time::Instant;
-use tracing::debug;
+use tracing::{debug, warn};
 
 use crate::{
     driver::{Failed, JournalRow, Space},
@@ -34,7 +34,7 @@ pub(crate) async fn save(shared: Arc<Shared>, mut replica: Replica) {
     ];
     for (space, below) in trims {
         if let Err(failed) = shared.database.trim(space, below).await {
-            return debug!("what is too old goes with the next snapshot: {failed}");
+            return warn!("the journal is not trimmed now, but with the next snapshot: {failed}");
         }
     }
 }

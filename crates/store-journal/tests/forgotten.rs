@@ -56,6 +56,39 @@ async fn nobody_is_served_until_nobody_counts_on_what_is_forgotten() {
     }
 }
 
+/// How long it takes from now until the server answers.
+async fn silence_of(server: &Journal) -> Duration {
+    let start = Instant::now();
+    while server.read(vec![]).await.is_err() {
+        sleep(Duration::from_millis(10)).await;
+    }
+    start.elapsed()
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_silence_outlasts_a_lease_that_is_longer_than_this_servers() {
+    let table = SharedTable::default();
+    let one = open(Arc::new(table.clone()), "one").await;
+    one.grant(Duration::from_secs(30)).await.expect("a lease");
+    let backup = table.rows().clone();
+    put(&one, "lost", b"1").await;
+    *table.rows() = backup;
+    assert!(silence_of(&one).await >= Duration::from_secs(30));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_loss_within_the_silence_has_a_whole_one_of_its_own() {
+    let table = SharedTable::default();
+    let one = open(Arc::new(table.clone()), "one").await;
+    let backup = table.rows().clone();
+    put(&one, "lost", b"1").await;
+    *table.rows() = backup.clone();
+    assert!(one.read(vec![]).await.is_err());
+    sleep(Duration::from_millis(800)).await;
+    *table.rows() = backup;
+    assert!(silence_of(&one).await >= Duration::from_secs(1));
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_database_that_has_forgotten_everything_keeps_its_cluster_id() {
     let table = SharedTable::default();

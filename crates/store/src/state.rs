@@ -159,6 +159,13 @@ impl StoreState {
         self.leases.iter().map(|(id, lease)| (*id, lease))
     }
 
+    /// After how long no holder counts on a lease any more: `usual`, unless one here is longer. That gets a fiftieth
+    /// more, for a holder's slower clock.
+    pub fn silence(&self, usual: Duration) -> Duration {
+        let longest = self.leases.values().map(|lease| Duration::from_millis(lease.ttl_ms)).max();
+        longest.filter(|ttl| *ttl > usual).map_or(usual, |ttl| ttl + ttl / 50)
+    }
+
     /// A 64-bit digest of everything but the history, for comparing replicas: equal states have
     /// equal digests on every machine and in every build. It reads every value: O(size).
     pub fn digest(&self) -> u64 {
