@@ -43,9 +43,7 @@ impl Changes {
 
     /// Notes that a flow is no more.
     pub fn removed(&mut self, flow: &FlowId) {
-        if self.flows.remove(flow).is_none() {
-            return;
-        }
+        self.flows.remove(flow);
         self.latest += 1;
         if self.gone.len() == GONE_KEPT {
             self.forgotten = self.gone.pop_front().map_or(self.forgotten, |(number, _)| number);

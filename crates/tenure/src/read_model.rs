@@ -199,12 +199,12 @@ impl ClusterSnapshot {
     }
 
     fn absorb(&mut self, now: Moment, event: WatchEvent<Fact>) {
-        let mut changed = None;
+        let mut changed = Vec::new();
         match &event {
             WatchEvent::Changed(Fact::Flow(id, None)) => self.forget(id),
             WatchEvent::Changed(Fact::Flow(id, _) | Fact::Assignment(id, _) | Fact::Verdict(id, _)) => {
                 self.changes.changed(id);
-                changed = Some(id.clone());
+                changed.push(id.clone());
             }
             WatchEvent::Changed(Fact::Node(name, record)) => self.node_changed(now, name, record.is_some()),
             // Flows may have gone while nobody listened. One that nobody has listed yet is new: its record will come.
@@ -213,11 +213,12 @@ impl ClusterSnapshot {
                 let gone: Vec<FlowId> = self.records().flows.keys().filter(|id| !listed(id)).cloned().collect();
                 gone.iter().for_each(|id| self.forget(id));
                 self.changes.all();
+                changed.extend(self.mirror.loading().into_iter().flat_map(|new| new.flows.keys().cloned()));
             }
             _ => (),
         }
         self.mirror.hear(event);
-        if let Some(id) = changed {
+        for id in changed {
             self.examine(now, &id);
         }
     }
@@ -265,7 +266,9 @@ impl ClusterSnapshot {
             word: status.map(|status| status.word(now)),
         });
         let condition = FlowCondition::of(record.value.desired, state, reason.as_ref());
-        let down_for = self.healths.get(id).and_then(|health| health.down_for(now));
+        // Nothing tells that a holder fell silent: its last report says since when.
+        let silent_for = || status.filter(|_| condition.is_down()).map(|status| now.since(status.heard));
+        let down_for = self.healths.get(id).and_then(|health| health.down_for(now)).or_else(silent_for);
         ObservedFlow { id, record, assignment, holder, status, state, reason, condition, down_for }
     }
 }
@@ -326,5 +329,16 @@ mod tests {
         assert_eq!(known(), [true, true], "the record of b may come later");
         listed(&["b"], 3);
         assert_eq!(known(), [false, true]);
+    }
+
+    #[test]
+    fn a_flow_of_the_first_list_has_a_since_when_and_is_told_to_be_gone() {
+        let (read_model, a) = (ReadModel::default(), FlowId::new("a").unwrap());
+        let list = vec![WatchEvent::Begin, WatchEvent::Has(record("a")), WatchEvent::Ready(Revision(1))];
+        read_model.watched(Moment(0), list);
+        assert_eq!(read_model.snapshot().flow(Moment(7000), &a).unwrap().down_for, Some(Duration::from_secs(7)));
+        let looked = read_model.snapshot().changes().latest();
+        read_model.watched(Moment(0), vec![WatchEvent::Changed(Fact::Flow(a.clone(), None))]);
+        assert_eq!(read_model.snapshot().changes().since(looked).unwrap().gone, [&a]);
     }
 }

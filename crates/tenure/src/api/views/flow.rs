@@ -230,6 +230,7 @@ pub struct LocateView {
 impl FlowLine {
     pub(in crate::api) fn of(flow: &ObservedFlow<'_>, now: Moment) -> FlowLine {
         let (held, status) = (flow.held(), flow.holder_status());
+        let rates = status.filter(|status| status.word(now).fresh).map(|status| status.report.rates);
         FlowLine {
             id: flow.id.to_string(),
             desired: desired_word(flow.record.value.desired).to_owned(),
@@ -242,8 +243,8 @@ impl FlowLine {
             condition: flow.condition.as_str().to_owned(),
             down_for_ms: flow.down_for.map(milliseconds),
             last_record_age_ms: status.and_then(|status| status.last_record_age(now)).map(milliseconds),
-            records_per_second: status.map(|status| status.report.rates.records_per_second),
-            bytes_per_second: status.map(|status| status.report.rates.bytes_per_second),
+            records_per_second: rates.map(|rates| rates.records_per_second),
+            bytes_per_second: rates.map(|rates| rates.bytes_per_second),
         }
     }
 }
