@@ -7,21 +7,27 @@ mod screen;
 use std::{
     collections::BTreeMap,
     io::{self, IsTerminal, Write},
+    pin::pin,
     sync::{Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
+use anstream::{AutoStream, ColorChoice, adapter::strip_str};
 use clap::Args;
 use terminal_size::{Height, Width};
 
 use self::{activity::Activity, painter::Painter, screen::Screen};
-use super::{client::Client, events, failure::Failure};
+use super::{client::Client, events, failure::Failure, show};
 use crate::api::views::{ClusterView, FlowLine, FlowPage, NodePage};
 
 /// How large a terminal is that does not say so.
 const USUAL: (usize, usize) = (80, 24);
-/// Rates and ages change without being told as changes: all flows are read anew so often.
+/// Rates and ages change without being told as changes: all flows are read anew so often, or, over a slow line, after so
+/// many times what it took.
 const WHOLE_EVERY: Duration = Duration::from_secs(10);
+const WHOLE_FACTOR: u32 = 60;
+/// An answer that is this late makes the screen say that it is old.
+const LATE: Duration = Duration::from_secs(8);
 const PAGE: usize = 10_000;
 
 /// How it is shown.
@@ -37,6 +43,7 @@ pub(super) struct Top {
 struct Seen {
     flows: BTreeMap<String, FlowLine>,
     mark: Option<String>,
+    /// When all flows are to be read anew.
     whole_at: Option<Instant>,
 }
 
@@ -46,7 +53,7 @@ impl Top {
         let activity = Mutex::new(Activity::default());
         if !io::stdout().is_terminal() {
             let lines = look(client, &mut Seen::default(), &activity, (160, usize::MAX)).await?;
-            return super::show::line(lines.join("\n"));
+            return show::line(lines.join("\n"));
         }
         let first: ClusterView = client.get(&["v1", "cluster"], &[]).await?;
         let after = Some(format!("{}:0", first.answered_by));
@@ -74,21 +81,38 @@ impl Top {
 
     async fn refresh(&self, client: &Client, activity: &Mutex<Activity>) -> Result<(), Failure> {
         let (mut seen, mut painter) = (Seen::default(), Painter::default());
+        let mut answered = Instant::now();
         loop {
             let size = terminal_size::terminal_size().map_or(USUAL, |(Width(w), Height(h))| (w.into(), h.into()));
-            let lines = match look(client, &mut seen, activity, size).await {
-                Ok(lines) => lines,
-                // What was shown stays, with a word that it is old.
-                Err(Failure::Unavailable(why)) => painter.with_first_line(&format!("OLD: {why}")),
-                Err(other) => return Err(other),
+            // What was shown stays, with a word that it is old.
+            let old = move |why: &str| format!("OLD by {}: {why}", show::span(answered.elapsed()));
+            let mut looking = pin!(look(client, &mut seen, activity, size));
+            let lines = loop {
+                match tokio::time::timeout(LATE, &mut looking).await {
+                    Ok(Ok(lines)) => {
+                        answered = Instant::now();
+                        break lines;
+                    }
+                    Ok(Err(Failure::Unavailable(why))) => break painter.with_first_line(&old(&why)),
+                    Ok(Err(other)) => return Err(other),
+                    // The server may be frozen, or the line slow: the answer is still waited for.
+                    Err(_) => draw(painter.with_first_line(&old("no answer yet")), &mut painter, size)?,
+                }
             };
-            let mut out = anstream::stdout().lock();
-            out.write_all(painter.paint(lines, size).as_bytes())?;
-            out.flush()?;
-            drop(out);
+            draw(lines, &mut painter, size)?;
             tokio::time::sleep(Duration::from_secs(self.every)).await;
         }
     }
+}
+
+/// Without colours the cursor still has to move, so they are taken out of the lines and not out of the stream.
+fn draw(mut lines: Vec<String>, painter: &mut Painter, size: (usize, usize)) -> io::Result<()> {
+    let mut out = io::stdout();
+    if AutoStream::choice(&out) == ColorChoice::Never {
+        lines = lines.iter().map(|line| strip_str(line).to_string()).collect();
+    }
+    out.write_all(painter.paint(lines, size).as_bytes())?;
+    out.flush()
 }
 
 async fn look(
@@ -107,7 +131,8 @@ async fn look(
 impl Seen {
     /// Reads what has changed, so that little goes over a slow line; now and then everything.
     async fn read(&mut self, client: &Client) -> Result<(), Failure> {
-        let is_due = self.whole_at.is_none_or(|at| at.elapsed() >= WHOLE_EVERY);
+        let began = Instant::now();
+        let is_due = self.whole_at.is_none_or(|at| began >= at);
         let mut query = vec![("limit", PAGE.to_string())];
         query.extend(self.mark.clone().filter(|_| !is_due).map(|mark| ("since", mark)));
         let FlowPage { flows, mut next, mark, gone, .. } = client.get(&["v1", "flows"], &query).await?;
@@ -115,7 +140,7 @@ impl Seen {
             Some(gone) => gone.iter().for_each(|id| drop(self.flows.remove(id))),
             None => {
                 self.flows.clear();
-                self.whole_at = Some(Instant::now());
+                self.whole_at = Some(Instant::now() + WHOLE_EVERY.max(began.elapsed() * WHOLE_FACTOR));
             }
         }
         self.mark = mark;

@@ -1,6 +1,6 @@
 //! What happened, in a few lines: a hundred flows that moved for one reason are one line.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use crate::{api::views::EventView, cli::show};
 
@@ -15,9 +15,8 @@ pub(super) struct Activity(VecDeque<Line>);
 struct Line {
     verb: String,
     cause: String,
-    /// The flow or node, while there is one only.
-    about: String,
-    number: usize,
+    /// The flows, or the node.
+    about: BTreeSet<String>,
     at: u64,
 }
 
@@ -28,22 +27,23 @@ impl Activity {
         let is_same = |line: &Line| {
             event.flow.is_some() && line.verb == verb && line.cause == cause && event.at.abs_diff(line.at) < TOGETHER
         };
-        let number = match self.0.iter().position(is_same) {
-            Some(place) => self.0.remove(place).map_or(0, |line| line.number) + 1,
-            None => 1,
-        };
-        let about = event.flow.as_ref().or(event.node.as_ref()).cloned().unwrap_or_default();
-        self.0.push_front(Line { verb, cause, about, number, at: event.at });
+        let former = self.0.iter().position(is_same).and_then(|place| self.0.remove(place));
+        let mut about = former.map(|line| line.about).unwrap_or_default();
+        about.insert(event.flow.as_ref().or(event.node.as_ref()).cloned().unwrap_or_default());
+        self.0.push_front(Line { verb, cause, about, at: event.at });
         self.0.truncate(KEPT);
     }
 
     /// The latest ones, as seen at that time.
     pub(super) fn lines(&self, now: u64) -> impl Iterator<Item = String> {
-        self.0.iter().map(move |Line { verb, cause, about, number, at }| {
+        self.0.iter().map(move |Line { verb, cause, about, at }| {
             let ago = show::span(std::time::Duration::from_secs(now.saturating_sub(*at) / 1000));
-            let about = if *number == 1 { about.clone() } else { show::count(*number, "flow") };
+            let about = match about.first() {
+                Some(only) if about.len() == 1 => only.clone(),
+                _ => show::count(about.len(), "flow"),
+            };
             let cause = if cause.is_empty() { String::new() } else { format!(": {cause}") };
-            format!("{ago:>7} ago  {about} {verb}{cause}")
+            format!("{ago:>7} ago  {}{cause}", format!("{about} {verb}").trim_start())
         })
     }
 }
@@ -61,15 +61,16 @@ fn told(event: &EventView) -> Option<(String, String)> {
             ("starting" | "stopping" | "stopped", _) => None,
             (condition, reason) => {
                 let cause = reason.as_ref().map(|reason| reason.title.clone().unwrap_or_else(|| reason.code.clone()));
-                Some((condition.replace('_', " "), cause.unwrap_or_default()))
+                let doing = if matches!(condition, "running" | "notable") { condition } else { "down" };
+                Some((doing.to_owned(), cause.unwrap_or_default()))
             }
         },
         "flow.created" | "flow.removed" | "flow.updated" | "flow.restarted" | "flow.suspended" | "flow.terminated" => {
             Some((verb.to_owned(), String::new()))
         }
-        kind if kind.starts_with("node.") || kind.starts_with("coordinator.") => {
-            Some((verb.to_owned(), event.detail.clone()))
-        }
+        "coordinator.elected" => Some(("coordinates".to_owned(), String::new())),
+        "coordinator.vacant" => Some(("no coordinator".to_owned(), String::new())),
+        kind if kind.starts_with("node.") => Some((verb.to_owned(), event.detail.clone())),
         _ => None,
     }
 }
@@ -90,12 +91,12 @@ mod tests {
     fn flows_that_moved_for_one_reason_are_one_line() {
         let mut activity = Activity::default();
         let why = json!({ "why": { "code": "holder_gone", "node": "n2", "detail": "holder n2 gone" } });
-        for (number, flow) in ["a", "b", "c"].into_iter().enumerate() {
+        for (number, flow) in ["a", "b", "a"].into_iter().enumerate() {
             activity.hear(&event("flow.assigned", Some(flow), 1000 * number as u64, why.clone()));
         }
         activity.hear(&event("node.gone", None, 3000, json!({})));
         let lines: Vec<String> = activity.lines(5000).collect();
-        assert_eq!(lines, ["     2s ago  n2 gone: x", "     3s ago  3 flows moved: holder n2 gone"]);
+        assert_eq!(lines, ["     2s ago  n2 gone: x", "     3s ago  2 flows moved: holder n2 gone"]);
     }
 
     #[test]

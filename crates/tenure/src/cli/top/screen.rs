@@ -41,9 +41,10 @@ impl Screen<'_> {
     pub(super) fn lines(&self, width: usize, height: usize) -> Vec<String> {
         let mut lines = self.head();
         let room = height.saturating_sub(lines.len());
-        // Problems and nodes have a third each at least, and what they leave is for what happened.
-        lines.extend(within(self.problems(), room / 3 * 2 - room / 3 * usize::from(self.nodes.nodes.len() > 3)));
-        lines.extend(within(self.nodes(), room / 3));
+        // Nodes keep a third, problems take what they need of the rest, and what both leave is for what happened.
+        let nodes = self.nodes();
+        lines.extend(within(self.problems(), room - nodes.len().min(room / 3)));
+        lines.extend(within(nodes, (height.saturating_sub(lines.len()) / 3 * 2).max(room / 3)));
         let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |now| now.as_millis() as u64);
         let happened: Vec<Line> = self.activity.lines(now).map(|line| (Tone::Plain, line)).collect();
         lines.extend([(Tone::Plain, String::new())].into_iter().filter(|_| !happened.is_empty()));
@@ -99,7 +100,10 @@ impl Screen<'_> {
         let dead = self.nodes.dead.iter().filter(|dead| !there(&dead.name));
         let dead = dead.map(|dead| (Tone::Bad, format!("{:<20} gone", dead.name)));
         let head = [(Tone::Plain, String::new()), (Tone::Dim, header)];
-        head.into_iter().chain(dead).chain(self.nodes.nodes.iter().map(line)).collect()
+        let mut living: Vec<Line> = self.nodes.nodes.iter().map(line).collect();
+        // What is cut off at the end is well.
+        living.sort_by_key(|(tone, _)| *tone == Tone::Plain);
+        head.into_iter().chain(dead).chain(living).collect()
     }
 }
 
