@@ -35,8 +35,8 @@ The project's chores.
                        find it (hours; names choose some, `--check` only looks whether the patches apply)
   cargo xtask browser  the tests of the dashboard, in Chromium; a word such as `keyboard` chooses some
   cargo xtask bench    the benchmarks: `copy`, feeds into PostgreSQL beside its own \\copy, `cold_start` of
-                       10,000 flows, and `failover`, how long the feeds of a killed process have no
-                       reader; `cargo xtask bench copy` runs one of them
+                       10,000 flows, `failover`, how long the feeds of a killed process have no
+                       reader, and what an open `dashboard` costs; `cargo xtask bench copy` runs one of them
   cargo xtask dist     what people install, in target/dist: a tarball, a Debian package, and an image where
                        one can be built; unpacks them and runs the demo that is in them; with `--tested` of the
                        program that the tests have built, to try the packages
@@ -173,7 +173,7 @@ fn ci(long: bool) -> Result<(), Failed> {
     Ok(())
 }
 
-const BENCHMARKS: [&str; 3] = ["copy", "cold_start", "failover"];
+const BENCHMARKS: [&str; 4] = ["copy", "cold_start", "failover", "dashboard"];
 
 fn bench(only: Option<&str>) -> Result<(), Failed> {
     if let Some(only) = only.filter(|only| !BENCHMARKS.contains(only)) {

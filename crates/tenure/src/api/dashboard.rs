@@ -24,7 +24,7 @@ macro_rules! files {
 
 const FILES: &[(&str, &str)] = files! {
     "dashboard.css" "main.js" "actions.js" "address.js" "cluster.js" "dom.js" "events.js" "headline.js" "list.js" "map.js"
-    "panel.js" "problems.js" "search.js" "words.js"
+    "older.js" "panel.js" "problems.js" "search.js" "words.js"
 };
 
 /// `/`, and the files of its page.

@@ -4,7 +4,7 @@
 mod cluster;
 mod page;
 
-use std::time::Duration;
+use std::process::Command;
 
 use cluster::{Bed, PATIENCE, figure};
 use page::Page;
@@ -46,7 +46,7 @@ async fn markup_in_a_label_is_shown_as_it_was_typed() {
     document["labels"] = json!({ "customer": TYPED, "<b>": "x" });
     bed.api().put(&document).await.expect("it is applied");
     let mut page = page_of(&bed, 0).await;
-    page.shows("headline", &["All 1 flow run"], PATIENCE).await;
+    page.shows("headline", &["1 flow runs"], PATIENCE).await;
     let id = bed.server.name(0).to_owned();
     page.eval(&format!("location.hash = 'by=customer&flow={id}'")).await;
     for place in ["panel", "groups"] {
@@ -56,6 +56,17 @@ async fn markup_in_a_label_is_shown_as_it_was_typed() {
     figure(format!("{elements} elements made of the label {TYPED}"));
     assert_eq!((elements, page.eval("document.title").await), (json!(0), json!("Tenure")));
     assert_calm(&page);
+    // Nor could a script of ours make markup by mistake, or call another origin.
+    let markup = "try { document.body.innerHTML = '<b>x</b>'; 'taken' } catch (error) { error.name }";
+    assert_eq!(page.eval(markup).await, "TypeError");
+    let elsewhere = format!(
+        "new Promise((said) => {{
+           addEventListener('securitypolicyviolation', (it) => it.effectiveDirective == 'connect-src' && said('refused'));
+           fetch('http://localhost:{}/healthz', {{ mode: 'no-cors' }}).then(() => said('called'), () => {{}});
+         }})",
+        bed.api().address().port()
+    );
+    assert_eq!(page.eval(&elsewhere).await, "refused");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -108,25 +119,41 @@ async fn many_flows_have_a_cell_each() {
     let mut page = page_of(&bed, 0).await;
     page.shows("headline", &["9,900 flows need you", "100 of 10,000 run"], PATIENCE).await;
     assert_eq!(page.eval("document.querySelectorAll('.cells > i').length").await, json!(FLOWS));
-    let drawn = page.eval("(() => { const from = performance.now(); dispatchEvent(new Event('resize')); return performance.now() - from; })()");
-    let drawn = drawn.await.as_f64().expect("milliseconds");
-    let pid = bed.fleet.process(0).expect("a process").id();
-    let before = busy(pid);
-    let watched = Duration::from_secs(10);
-    tokio::time::sleep(watched).await;
-    let cost = (busy(pid) - before).as_secs_f64() / watched.as_secs_f64();
-    figure(format!(
-        "{FLOWS} cells, all drawn again in {drawn:.0} ms; the server is busy for {:.1} % of a core",
-        cost * 100.0
-    ));
+    // Every cell is made anew; asking for a height has the browser lay them out.
+    let anew = "(() => { document.querySelectorAll('.cells').forEach((cells) => cells.replaceChildren());
+        const from = performance.now(); dispatchEvent(new Event('resize')); document.body.offsetHeight;
+        return performance.now() - from; })()";
+    let drawn = page.eval(anew).await.as_f64().expect("milliseconds");
+    assert_eq!(page.eval("document.querySelectorAll('.cells > i').length").await, json!(FLOWS));
+    figure(format!("{FLOWS} cells, made and laid out in {drawn:.0} ms"));
     page.shows("problems", &["9,900 No node fits"], PATIENCE).await;
     assert_calm(&page);
 }
 
-/// How long a process has kept the processor busy.
-fn busy(pid: u32) -> Duration {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("the process is there");
-    let fields: Vec<&str> = stat.rsplit_once(')').expect("a name").1.split_whitespace().collect();
-    let ticks: u64 = fields[11..13].iter().map(|ticks| ticks.parse::<u64>().expect("ticks")).sum();
-    Duration::from_millis(ticks * 10)
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn on_a_phone_what_a_search_finds_is_suspended_together_and_top_says_the_same() {
+    let mut bed = Bed::new(1, 1, &FeedPlan::new(4)).await;
+    for (feed, customer) in ["acme", "acme", "acme2", "other2"].into_iter().enumerate() {
+        let mut document = bed.document(feed);
+        document["labels"] = json!({ "customer": customer });
+        bed.api().put(&document).await.expect("it is applied");
+    }
+    let mut page = page_of(&bed, 1).await;
+    page.screen(390, 844, "dark").await;
+    page.shows("headline", &["All 4 flows run"], PATIENCE).await;
+    assert_eq!(page.eval("document.documentElement.scrollWidth").await, 390);
+    page.eval("location.hash = 'q=customer%3Dother'").await;
+    page.shows("list", &["0 flows found"], PATIENCE).await;
+    page.eval("location.hash = 'q=customer%3Dacme'").await;
+    page.shows("list", &["2 flows found"], PATIENCE).await;
+    page.tab_to("Suspend 2").await;
+    page.press("Enter").await;
+    page.shows("dialog", &["Suspend 2 flows?"], PATIENCE).await;
+    page.press("Enter").await;
+    page.shows("tools", &["2 stopped", "2 running"], PATIENCE).await;
+    assert_calm(&page);
+
+    let server = bed.api().address().to_string();
+    let top = Command::new(env!("CARGO_BIN_EXE_tenure")).args(["top", "--server", &server]).output().expect("it runs");
+    assert!(String::from_utf8_lossy(&top.stdout).starts_with("4 flows: 2 stopped"), "{top:?}");
 }

@@ -7,6 +7,7 @@ use tenure_fleet::{client::CallError, feeds::FeedPlan};
 
 use crate::{
     cluster::{Bed, PATIENCE, until},
+    page::Page,
     released,
 };
 
@@ -116,4 +117,20 @@ async fn a_released_worker_gets_the_flows_that_it_can_read_and_no_others() {
     assert_eq!(bed.flows().await[&later].node.as_deref(), Some("n1"));
     let all = bed.all_feeds();
     bed.close(&all).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_page_of_a_new_worker_understands_a_server_of_the_first_release() {
+    let mut bed = Bed::with_roles(&[], &FeedPlan::new(FEEDS)).await;
+    add_released(&mut bed, "all").await;
+    let worker = bed.add("worker").await;
+    bed.run_feeds(0..FEEDS).await;
+    let mut page =
+        Page::open(&format!("http://{}/#flow={}", bed.fleet.api(worker).address(), bed.server.name(0))).await;
+    page.shows("headline", &["All 12 flows run", "2 of 2 nodes live"], PATIENCE).await;
+    page.shows("panel", &["running on"], PATIENCE).await;
+    page.shows("activity", &["12 flows assigned"], PATIENCE).await;
+    page.eval("location.hash = 'node=n1'").await;
+    page.shows("panel", &["0.1.0"], PATIENCE).await;
+    assert!(page.complaints.is_empty(), "{:?}", page.complaints);
 }

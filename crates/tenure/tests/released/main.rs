@@ -3,6 +3,8 @@
 
 #[path = "../cluster/mod.rs"]
 mod cluster;
+#[path = "../dashboard/page.rs"]
+mod page;
 
 mod beside;
 mod command_line;

@@ -18,7 +18,7 @@ const FLOW_ACTIONS = {
   },
   resume: {
     word: "Resume",
-    fits: (flow) => !isWanted(flow),
+    fits: (flow) => flow.desired === "suspended", // a terminated one is resumed from its own page only
     effects: () => ["The cluster picks a node, and reading goes on from the position in the database."],
   },
   restart: {
@@ -41,8 +41,8 @@ const NODE_ACTIONS = {
 
 /** What becomes of the records that a feed sends while it is suspended. */
 function meanwhile(id) {
-  if (!id) return "Where a feed can go on from a position, nothing is lost.";
-  const goesOn = JSON.stringify(openFlow()?.spec?.source ?? "").includes("{position}");
+  if (!id || openFlow()?.id !== id) return "Where a feed can go on from a position, nothing is lost.";
+  const goesOn = /\{position[|}]/.test(JSON.stringify(openFlow().spec?.source ?? ""));
   return goesOn
     ? "It keeps its position: what the feed sends meanwhile is fetched later."
     : "This feed has no position to go on from: what it sends meanwhile is lost.";
@@ -92,10 +92,12 @@ function askFirst(verb, names) {
   go.onclick = async () => {
     go.disabled = true;
     const body = action.body?.() ?? {};
-    const failures = await callForEach(verb, names, body, (left) => (go.textContent = `${number(left)} to go`));
+    const goesOn = () => go.isConnected && byId("dialog").open;
+    const { done, failures } = await callForEach(verb, names, body, goesOn, (left) => (go.textContent = `${number(left)} to go`));
     readWithin(0);
     if (openFlow()) readOpenFlow(openFlow().id);
-    byId("said").textContent = `${action.word}: ${names.length - failures.length} done, ${failures.length} failed`;
+    byId("said").textContent = `${action.word}: ${done} of ${names.length} done, ${failures.length} failed`;
+    if (!goesOn()) return;
     if (!failures.length) return byId("dialog").close();
     cancel.textContent = "Close";
     fillDialog(`${failures.length} of ${names.length} failed`, failures.slice(0, 10), element("div.buttons", cancel));
@@ -110,17 +112,17 @@ function fillDialog(question, lines, ...more) {
   byId("dialog").replaceChildren(element("h2", { id: "question" }, question), element("ul", items), ...more);
 }
 
-/** Calls for all of them, four at a time, and gives what failed. */
-async function callForEach(verb, names, body, tellLeft) {
+/** Calls for all of them, four at a time, until somebody cancels. */
+async function callForEach(verb, names, body, goesOn, tellLeft) {
   const kind = NODE_ACTIONS[verb] ? "nodes" : "flows";
   const [waiting, failures] = [[...names], []];
   const work = async () => {
-    while (waiting.length) {
+    while (waiting.length && goesOn()) {
       const name = waiting.shift();
       await ask(`/v1/${kind}/${encodeURIComponent(name)}/${verb}`, body).catch((error) => failures.push(`${name}: ${error.message}`));
       tellLeft(waiting.length);
     }
   };
   await Promise.all([work(), work(), work(), work()]);
-  return failures;
+  return { done: names.length - waiting.length - failures.length, failures };
 }

@@ -3,6 +3,7 @@
 
 import { CONDITIONS } from "./words.js";
 import { searchable } from "./address.js";
+import { completeFlow, completeNode } from "./older.js";
 
 /** The latest answers. */
 export const cluster = {
@@ -19,12 +20,11 @@ export const cluster = {
 };
 
 const PAGE = 10_000;
-/** A server is asked at most so often, and never for more than a few percent of its time. */
+/** A server is asked at most so often, a slow one less; and at least every five seconds, to see that it answers. */
 const REST = 1000;
 const REST_FACTOR = 15;
 const EVERY = 5000;
-const EVERY_FACTOR = 30;
-/** Rates and ages change without an event: all flows are read anew after this, or after 60 times what it took. */
+/** Rates and ages change without an event: all flows are read anew after this, a millisecond a flow, or 60 times what it took. */
 const WHOLE_EVERY = 4000;
 const WHOLE_FACTOR = 60;
 /** An answer that is this late makes the page look old. */
@@ -55,12 +55,12 @@ async function readFlows() {
   gone?.forEach((id) => flowsById.delete(id));
   const next = page.mark;
   for (;;) {
-    for (const flow of page.flows) flowsById.set(flow.id, { ...flow, words: wordsOf(flow) });
+    for (const flow of page.flows.map(completeFlow)) flowsById.set(flow.id, { ...flow, words: wordsOf(flow) });
     if (!page.next) break;
     page = await ask(`/v1/flows?limit=${PAGE}&cursor=${encodeURIComponent(page.next)}`);
   }
   mark = next;
-  if (!gone) wholeAt = performance.now() + Math.max(WHOLE_EVERY, WHOLE_FACTOR * (performance.now() - begun));
+  if (!gone) wholeAt = performance.now() + Math.max(WHOLE_EVERY, flowsById.size, WHOLE_FACTOR * (performance.now() - begun));
   const flows = [...flowsById.values()];
   if (gone) flows.sort((one, other) => (one.id < other.id ? -1 : 1));
   Object.assign(cluster, { flowsById, flows });
@@ -85,25 +85,24 @@ async function read() {
   [due, isReading, isMissed] = [Infinity, true, false];
   const begun = performance.now();
   try {
-    const [{ nodes, dead }, status] = await Promise.all([ask("/v1/nodes"), ask("/v1/cluster"), readFlows()]);
+    const [{ nodes, dead = [] }, status] = await Promise.all([ask("/v1/nodes"), ask("/v1/cluster"), readFlows()]);
     for (const { name, labels } of dead) {
       if (!nodes.some((node) => node.name === name)) nodes.push({ name, labels, state: "gone", flows: 0, weight: 0 });
     }
-    Object.assign(cluster, { nodes, status, readAt: Date.now(), trouble: null });
+    Object.assign(cluster, { nodes: nodes.map(completeNode), status, readAt: Date.now(), trouble: null });
   } catch (error) {
     cluster.trouble = error.message;
   }
   [isReading, endedAt] = [false, performance.now()];
   if (!cluster.trouble) took = endedAt - begun;
-  const pause = Math.max(EVERY, EVERY_FACTOR * took);
-  if (!cluster.trouble) cluster.freshUntil = Date.now() + pause + LATE;
-  readWithin(isMissed ? 0 : pause);
+  if (!cluster.trouble) cluster.freshUntil = Date.now() + EVERY + LATE;
+  readWithin(isMissed ? 0 : EVERY);
   whenRead();
 }
 
 /** Reads after so many milliseconds at the latest, but never without a rest in between. */
 export function readWithin(milliseconds) {
-  const then = Math.max(performance.now() + milliseconds, endedAt + Math.max(REST, REST_FACTOR * took));
+  const then = Math.max(performance.now() + milliseconds, endedAt + Math.min(EVERY, Math.max(REST, REST_FACTOR * took)));
   isMissed ||= isReading;
   if (isReading || document.hidden || then >= due) return;
   clearTimeout(timer);
@@ -119,7 +118,7 @@ export function follow(then) {
       clearTimeout(timer);
       due = Infinity;
     } else {
-      cluster.freshUntil = Date.now() + LATE;
+      cluster.freshUntil = Math.max(cluster.freshUntil, Date.now() + REST);
       readWithin(0);
     }
   });

@@ -3,6 +3,7 @@
 import { flowLink } from "./address.js";
 import { cluster, readWithin } from "./cluster.js";
 import { byId, element, show } from "./dom.js";
+import { completeEvent } from "./older.js";
 import { clock, conditionWord, count } from "./words.js";
 
 /** An EventSource drops what nobody listens for, so every kind of the API stands here; a test compares them. */
@@ -28,7 +29,9 @@ export function listen() {
   if (document.hidden || !cluster.status || (stream && stream.readyState !== EventSource.CLOSED)) return;
   const after = lastId ?? `${cluster.status.answered_by}:0`;
   stream = new EventSource(`/v1/events?after=${encodeURIComponent(after)}`);
-  for (const kind of KINDS) stream.addEventListener(kind, (message) => hear(JSON.parse(message.data)));
+  for (const kind of KINDS) stream.addEventListener(kind, (message) => hear(completeEvent(JSON.parse(message.data))));
+  // By itself it would ask for the same events again. The next read opens another one.
+  stream.onerror = ({ target }) => target.close();
 }
 document.addEventListener("visibilitychange", () => (document.hidden ? stream?.close() : listen()));
 
@@ -52,7 +55,7 @@ export const eventsOf = (flow) => events.filter((event) => event.flow === flow).
 /** An event for people: what is counted together, its colour, the sentence about so many flows, and why. Null: nothing to tell. */
 function told({ kind, flow, node, detail, condition, reason, why }) {
   const flows = (number) => (number === 1 ? flow : count(number, "flow"));
-  if (kind === "flow.assigned") {
+  if (kind === "flow.assigned" && why) {
     const isNew = why.code === "new" || why.code === "resumed";
     const cause = why.code === "new" ? "first start" : why.detail;
     const [verb, colour] = isNew ? ["placed", "running"] : ["moved", "starting"];
@@ -71,7 +74,7 @@ function told({ kind, flow, node, detail, condition, reason, why }) {
   if (kind.startsWith("coordinator.")) {
     return { together: kind + node, colour: "starting", sentence: () => (node ? `${node} coordinates` : "No coordinator") };
   }
-  const verb = /^flow\.(created|removed|updated|restarted|suspended|terminated)$/.exec(kind)?.[1];
+  const verb = /^flow\.(assigned|created|removed|updated|restarted|suspended|terminated)$/.exec(kind)?.[1];
   return verb ? { together: kind, colour: "stopped", sentence: (number) => `${flows(number)} ${verb}` } : null;
 }
 
@@ -79,8 +82,8 @@ function addLine(event) {
   const line = told(event);
   if (!line) return;
   const former = lines.findIndex((other) => other.together === line.together && Math.abs(event.at - other.at) < TOGETHER);
-  const number = former < 0 ? 1 : lines.splice(former, 1)[0].number + 1;
-  lines.unshift({ ...line, number, at: event.at, flow: event.flow });
+  const flows = (former < 0 ? new Set() : lines.splice(former, 1)[0].flows).add(event.flow);
+  lines.unshift({ ...line, flows, number: flows.size, at: event.at, flow: event.flow });
   lines.length = Math.min(lines.length, LINES);
 }
 

@@ -26,7 +26,7 @@ export function showHeadline(counts) {
 
 function saying(worst, affected, wanted) {
   if (!cluster.flows.length) return "No flows yet";
-  if (worst === "running") return `All ${count(wanted, "flow")} run`;
+  if (worst === "running") return ["All flows are stopped", "1 flow runs"][wanted] ?? `All ${count(wanted, "flow")} run`;
   if (worst === "needs_you") return `${count(affected, "flow")} ${affected === 1 ? "needs" : "need"} you`;
   return `${count(affected, "flow")} ${affected === 1 ? "is" : "are"} ${conditionWord(worst)}`;
 }

@@ -34,7 +34,7 @@ export function showMapTools(counts, colour) {
 
 const conditionsLegend = (counts) =>
   CONDITIONS.filter((condition) => counts[condition]).map((condition) =>
-    element("li", searchLink(`is=${condition}`, element(`i.${condition}`), element("b", number(counts[condition])), " ", conditionWord(condition))),
+    element("li", searchLink(`is=${condition}`, element(`i.${condition}`), element("b", number(counts[condition])), " ", conditionWord(condition, counts[condition]))),
   );
 const scaleLegend = (steps) => [
   ...steps.map(([, text], place) => element("li", element(`i.level${place}`), text)),

@@ -6,6 +6,7 @@ import { ask, cluster, nodeNamed, tally } from "./cluster.js";
 import { byId, element, show } from "./dom.js";
 import { eventsOf } from "./events.js";
 import { meter } from "./map.js";
+import { completeFlow } from "./older.js";
 import { CONDITIONS, age, clock, conditionWord, number, span, throughput } from "./words.js";
 
 const fact = (name, ...value) => element("div", element("dt", name), element("dd", ...value));
@@ -31,7 +32,7 @@ export function showPanel(flow, node) {
 
 /** Reads the flow again, and shows it if it is still the open one. */
 export async function readOpenFlow(id) {
-  const read = await ask(`/v1/flows/${encodeURIComponent(id)}`).catch((error) => ({ id, error: error.message }));
+  const read = await ask(`/v1/flows/${encodeURIComponent(id)}`).then(completeFlow, (error) => ({ id, error: error.message }));
   if (byId("panel").hidden || new URLSearchParams(location.hash.slice(1)).get("flow") !== id) return;
   open = read;
   show(byId("panel"), aboutFlow(read));

@@ -6,12 +6,11 @@ import { byId, element, show } from "./dom.js";
 import { count, number, span } from "./words.js";
 
 const TROUBLED = ["needs_you", "retrying", "notable"];
+/** A stop that waits for something else than itself is a trouble, too. */
+const isTroubled = ({ condition, reason }) => reason && (TROUBLED.includes(condition) || (condition === "stopping" && reason.code !== "stopping"));
 
 export function showProblems() {
-  const byReason = Map.groupBy(
-    cluster.flows.filter((flow) => flow.reason && TROUBLED.includes(flow.condition)),
-    (flow) => flow.reason.code,
-  );
+  const byReason = Map.groupBy(cluster.flows.filter(isTroubled), (flow) => flow.reason.code);
   const groups = [...byReason.values()];
   groups.sort((some, others) => conditionRank(some[0]) - conditionRank(others[0]) || others.length - some.length);
   const cards = groups.length ? element("ul.cards", groups.map(card)) : element("p.calm", "Nothing to do.");

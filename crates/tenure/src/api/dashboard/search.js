@@ -1,7 +1,5 @@
 // The search: words that a flow's id, state, reason, node or labels must have, all of them.
 
-import { cluster } from "./cluster.js";
-
 export const search = { isOn: false, finds: () => true };
 
 /** Searches for that from now on. */
@@ -11,8 +9,8 @@ export function searchFor(text) {
   search.finds = (flow) => terms.every((term) => flow.words.includes(term));
 }
 
-/** `node=n1` is not `node=n10`, but half a word finds something, too. */
+/** `node=n1` is never `node=n10`, since actions follow the search. `customer=` finds any value, and half an id finds it, too. */
 function whole(term) {
-  const isWhole = term.includes("=") && cluster.flows.some((flow) => flow.words.includes(` ${term} `));
-  return isWhole ? ` ${term} ` : term;
+  if (!term.includes("=")) return term;
+  return term.endsWith("=") ? ` ${term}` : ` ${term} `;
 }

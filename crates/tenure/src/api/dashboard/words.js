@@ -2,7 +2,7 @@
 
 /** How a flow can be doing, worst first. The server says which; `tenure flow ls` uses the same words. */
 export const CONDITIONS = ["needs_you", "retrying", "notable", "starting", "stopping", "stopped", "running"];
-export const conditionWord = (condition) => condition.replace("_", " ");
+export const conditionWord = (condition, flows = 1) => (condition === "needs_you" && flows > 1 ? "need you" : condition.replace("_", " "));
 
 export const number = (value) => value.toLocaleString("en");
 export const count = (value, one, many = `${one}s`) => `${number(value)} ${value === 1 ? one : many}`;

@@ -1,0 +1,55 @@
+//! What an open dashboard costs a server at 10,000 running flows: its processor time with the page and without, by turns.
+//!
+//! ```console
+//! $ cargo xtask bench dashboard
+//! ```
+
+#[path = "../tests/cluster/mod.rs"]
+mod cluster;
+#[path = "../tests/dashboard/page.rs"]
+mod page;
+
+use std::time::Duration;
+
+use cluster::{Bed, PATIENCE, size};
+use page::Page;
+use tenure_fleet::feeds::FeedPlan;
+
+const TURNS: usize = 2;
+const WATCHED: Duration = Duration::from_secs(30);
+
+#[tokio::main(worker_threads = 2)]
+async fn main() {
+    // `cargo test --benches` runs this, too, and wants no measurement.
+    if std::env::args().any(|argument| argument == "--test") {
+        return;
+    }
+    let flows = size("TENURE_BENCH_FLOWS", 10_000);
+    // The server runs no flows, whose work would hide that of the page.
+    let mut bed = Bed::with_roles(&["server", "worker"], &FeedPlan { rate: 0.05, ..FeedPlan::new(flows) }).await;
+    bed.run_feeds(0..flows).await;
+    let pid = bed.fleet.process(0).expect("a process").id();
+    for _ in 0..TURNS {
+        let without = percent_busy(pid).await;
+        let mut page = Page::open(&format!("http://{}/", bed.fleet.api(0).address())).await;
+        page.shows("headline", &["flows run"], PATIENCE).await;
+        let with = percent_busy(pid).await;
+        page.shows("freshness", &["Live"], PATIENCE).await;
+        let cost = with - without;
+        println!("{flows} flows: {without:.2} % of a core without the page, {with:.2} % with it; it costs {cost:.2} %");
+    }
+}
+
+async fn percent_busy(pid: u32) -> f64 {
+    let before = busy(pid);
+    tokio::time::sleep(WATCHED).await;
+    100.0 * (busy(pid) - before).div_duration_f64(WATCHED)
+}
+
+/// How long a process has kept the processor busy.
+fn busy(pid: u32) -> Duration {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("the process is there");
+    let fields: Vec<&str> = stat.rsplit_once(')').expect("a name").1.split_whitespace().collect();
+    let ticks: u64 = fields[11..13].iter().map(|ticks| ticks.parse::<u64>().expect("ticks")).sum();
+    Duration::from_millis(ticks * 10)
+}
