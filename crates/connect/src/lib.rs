@@ -20,6 +20,7 @@ pub mod disk;
 pub mod gauge;
 pub mod memory;
 pub mod pem;
+pub mod percent;
 pub mod pipeline;
 pub mod record;
 mod secret;

@@ -19,7 +19,6 @@ pub mod exec;
 mod handshake;
 mod names;
 pub mod opener;
-mod percent;
 mod secrets;
 mod spawner;
 mod tcp;

@@ -17,14 +17,13 @@ use super::{
     OPEN_WITHIN, Opener, Source,
     conversation::{Names, Script},
     exec::{self, ExecList},
-    percent,
     secrets::Secrets,
     tcp,
     tls::Trust,
     upstreams::Upstreams,
     websocket::{self, Invitation},
 };
-use crate::{codec::in_session, descriptors, record::Position};
+use crate::{codec::in_session, descriptors, percent, record::Position};
 
 /// The sources of this build.
 #[derive(Clone)]

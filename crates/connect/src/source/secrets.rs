@@ -11,8 +11,8 @@ use tenure_core::flow::{
     spec::{Secret, Text},
 };
 
-use super::{Chunk, Source, percent};
-use crate::secret;
+use super::{Chunk, Source};
+use crate::{percent, secret};
 
 /// Their values, as they were when the source was opened.
 #[derive(Clone)]

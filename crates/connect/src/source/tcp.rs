@@ -25,7 +25,7 @@ pub(super) async fn open(tcp: &Tcp, script: Script, trust: Trust, call: Call) ->
         return begin(Connection { stream, call, close: End::Closed, out: Vec::new() }, script).await;
     }
     let files = Files { ca: tcp.tls_ca.clone(), certificate: tcp.tls_cert.clone(), key: tcp.tls_key.clone() };
-    let stream = trust.encrypt(files, &tcp.address, stream, &call).await?;
+    let stream = trust.encrypt(files, &tcp.address, stream, || call.was_closed()).await?;
     begin(Connection { stream, call, close: End::Record, out: Vec::new() }, script).await
 }
 

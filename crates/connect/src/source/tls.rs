@@ -14,7 +14,6 @@ use tenure_core::flow::{Reason, reason::Code};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
-use super::upstreams::Call;
 use crate::{
     certificate::{self, Check, Judge},
     pem,
@@ -51,7 +50,7 @@ impl Trust {
         files: Files,
         address: &str,
         stream: TcpStream,
-        call: &Call,
+        when_closed: impl FnOnce(),
     ) -> Result<Box<TlsStream<TcpStream>>, Reason> {
         let failed = |error: &dyn fmt::Display| refused(format!("TLS with {address}: {error}"));
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
@@ -63,7 +62,7 @@ impl Trust {
             // The system's authorities may have changed since they were read.
             self.known().remove(&files);
             if matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset) {
-                call.was_closed();
+                when_closed();
             }
             failed(&certificate::refusal(&error).unwrap_or_else(|| error.to_string()))
         })

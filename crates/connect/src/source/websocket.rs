@@ -32,11 +32,11 @@ use super::{
     conversation::{Line, Names, Said, Script, begin, max_line},
     dial::dial,
     handshake::{Request, shake},
-    percent,
     secrets::Secrets,
     tls::{Files, Trust},
     upstreams::Call,
 };
+use crate::percent;
 
 /// Messages up to this size are taken in even where `max_line` is less, so that a record that is
 /// too long is kept aside like any other bad record, and does not end its connection.
@@ -105,7 +105,7 @@ pub(super) async fn open(
     let Invitation { uri, address, files, .. } = &invitation;
     let stream = dial(address).await?;
     if is_secure(uri) {
-        let stream = trust.encrypt(files.clone(), address, stream, &call).await?;
+        let stream = trust.encrypt(files.clone(), address, stream, || call.was_closed()).await?;
         greet(stream, &invitation, script, call).await
     } else {
         greet(stream, &invitation, script, call).await

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::{Leaving, NodeMachine};
 use crate::{
-    flow::{Document, promise::stops_on_lease_loss},
+    flow::promise::stops_on_lease_loss,
     id::{FlowId, Revision},
     record::{InboxOrder, Outcome, Phase, Purpose},
 };
@@ -51,13 +51,7 @@ impl NodeMachine {
 pub(super) fn same_content(a: &InboxOrder, b: &InboxOrder) -> bool {
     (a.flow.restarts, a.flow.origin) == (b.flow.restarts, b.flow.origin)
         && is_strict(a) == is_strict(b)
-        && same_pipeline(&a.flow.document, &b.flow.document)
-}
-
-fn same_pipeline(a: &Document, b: &Document) -> bool {
-    // Named one by one, so that whoever adds a field decides here.
-    let Document { id, labels: _, params, source, codec, sink, placement: _, supervision: _ } = a;
-    (id, params, source, codec, sink) == (&b.id, &b.params, &b.source, &b.codec, &b.sink)
+        && a.flow.document.same_pipeline(&b.flow.document)
 }
 
 /// True if a flow that could not go on under one order may under the other.

@@ -113,6 +113,17 @@ pub enum ApplyEffect {
     Unchanged,
 }
 
+impl ApplyEffect {
+    /// As it appears in the API.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            ApplyEffect::Created => "created",
+            ApplyEffect::Updated => "updated",
+            ApplyEffect::Unchanged => "unchanged",
+        }
+    }
+}
+
 /// Why a call was refused. Each says by itself whether something was changed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Refusal {

@@ -114,3 +114,8 @@ pub(super) fn bytes(number: f64) -> String {
 pub(super) fn count(number: usize, noun: &str) -> String {
     if number == 1 { format!("1 {noun}") } else { format!("{number} {noun}s") }
 }
+
+/// What users and upstreams wrote moves no cursor.
+pub(super) fn printable(text: &str) -> String {
+    text.replace(char::is_control, "\u{fffd}")
+}

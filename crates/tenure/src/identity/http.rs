@@ -9,6 +9,7 @@ use std::{
 
 use reqwest::{Client, ClientBuilder, Method, RequestBuilder, redirect::Policy};
 use rustls::ClientConfig;
+use tenure_aws::{Environment, Provider};
 
 use super::{
     DerivedKeys, Identity,
@@ -32,6 +33,15 @@ pub fn plain() -> ClientBuilder {
 /// A client for services that whole machines trust.
 pub fn public() -> ClientBuilder {
     client(authority::client_of_the_system())
+}
+
+/// This process's credentials of AWS, and the client for its calls. Nothing is looked for before the first call.
+///
+/// # Errors
+/// None that could be expected.
+pub fn aws(connect_within: Duration) -> Result<Provider, String> {
+    let http = public().connect_timeout(connect_within).redirect(Policy::none()).build();
+    Ok(Provider::new(Environment::of_this_process(), http.map_err(|error| error.to_string())?))
 }
 
 /// Why a call failed, without the layers through which the error came.

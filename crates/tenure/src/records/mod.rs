@@ -28,7 +28,7 @@ pub use bytes::{Undecodable, decode, encode};
 pub use keys::KeyKind;
 
 use tenure_core::id;
-use tenure_store::{Revision, Txn};
+use tenure_store::{Guard, Key, Revision, Txn};
 
 /// The machines' revision and the store's are the same number.
 pub fn store_revision(revision: id::Revision) -> Revision {
@@ -38,6 +38,14 @@ pub fn store_revision(revision: id::Revision) -> Revision {
 /// The machines' revision and the store's are the same number.
 pub fn core_revision(revision: Revision) -> id::Revision {
     id::Revision(revision.0)
+}
+
+/// Holds while the key is at the revision that was seen, or absent as it was.
+fn as_seen(key: Key, seen: Option<id::Revision>) -> Guard {
+    match seen {
+        None => Guard::Absent(key),
+        Some(at) => Guard::Unchanged(key, store_revision(at)),
+    }
 }
 
 /// Adds everything of `more` to `all`; a guard that both carry is judged once.

@@ -1,14 +1,17 @@
 //! What people write: flows and cordons. Each function turns what is there and what is asked into
 //! what shall be there; committing it, guarded, is the caller's.
 
+use std::sync::Arc;
+
 use tenure_core::{
+    cluster_state::{ClusterState, Stored},
     flow::{Document, promise::stops_on_lease_loss, state::answers},
     id::{FlowId, NodeName, Revision},
     record::{Assignment, Cordon, Desired, FORMS_MAX, FencedBefore, Flow, Form, StopRecord},
 };
-use tenure_store::{Guard, Txn, VALUE_MAX, state::RESTORE_PACE};
+use tenure_store::{Txn, VALUE_MAX, state::RESTORE_PACE};
 
-use super::{encode, keys, store_revision};
+use super::{encode, keys};
 use crate::api::backend::{ApplyEffect, FlowChange, Refusal};
 
 /// The longest flow record, in bytes: its order, which carries the assignment, too, fits one value.
@@ -35,6 +38,13 @@ impl<'a> Seen<'a> {
         let answer = verdict.filter(|_| flow.desired.outcome().is_some_and(|outcome| answers(verdict, outcome, at)));
         let forced = answer.is_some_and(|verdict| verdict.forced);
         Seen { flow, at, at_rest: answer.is_some() && !forced, forced, quiet: has.map(|a| a.quiet).unwrap_or_default() }
+    }
+
+    /// The same, by a cluster state. A verdict that it does not show yet is no loss, because the less is taken for
+    /// settled.
+    pub fn within(state: &ClusterState, id: &FlowId, there: &'a Stored<Arc<Flow>>) -> Seen<'a> {
+        let verdict = state.verdicts.get(id).map(|verdict| &verdict.value);
+        Seen::new(&there.value, there.modified, verdict, state.assignments.get(id).map(|a| &*a.value))
     }
 }
 
@@ -130,12 +140,14 @@ pub fn changed(
         // wish again is a new one. That the flow is there already is for the caller to see.
         FlowChange::Move { to } => Ok(Some(Flow { wish: Some(to.clone()), ..there.clone() })),
         FlowChange::Forget { force } if there.forget => Ok(stopped(seen, Desired::Terminated, *force)),
-        FlowChange::Forget { force } => {
-            // There is no asking once more when the flow is gone, so an earlier force does not count.
-            let force = *force;
-            Ok(Some(Flow { desired: Desired::Terminated, forget: true, force, wish: None, ..there.clone() }))
-        }
+        FlowChange::Forget { force } => Ok(Some(forgotten(there, *force))),
     }
+}
+
+/// The record of a flow that is to be removed. There is no asking once more when it is gone, so an earlier force does
+/// not count.
+pub fn forgotten(there: &Flow, force: bool) -> Flow {
+    Flow { desired: Desired::Terminated, forget: true, force, wish: None, ..there.clone() }
 }
 
 /// True while a stop is under way that was asked for with force.
@@ -159,11 +171,7 @@ pub fn put_flow(id: &FlowId, seen: Option<Revision>, flow: &Flow) -> Txn {
 
 /// Stands on the flow record being as it was seen, and writes nothing.
 pub fn as_seen(id: &FlowId, seen: Option<Revision>) -> Txn {
-    let key = keys::flow(id);
-    Txn::new().guard(match seen {
-        None => Guard::Absent(key),
-        Some(at) => Guard::Unchanged(key, store_revision(at)),
-    })
+    Txn::new().guard(super::as_seen(keys::flow(id), seen))
 }
 
 /// Writes what an operator says about a node.

@@ -15,16 +15,21 @@ use tenure_core::{
     release::unread,
     session::Standing,
 };
-use tenure_store::{Committed, Store, TXN_BYTES_MAX, Txn};
+use tenure_store::{Store, TXN_BYTES_MAX, Txn};
 
-use super::{engine::Engine, node::NodeHandle, preview};
+use super::{
+    calls::{self, TRIES},
+    engine::Engine,
+    node::NodeHandle,
+    preview,
+};
 use crate::{
     api::{
         backend::{ApplyEffect, ApplyOutcome, Backend, ClusterStatus, FlowChange, PlanPreview, Refusal},
         condition::IfMatch,
     },
     read_model::ReadModel,
-    records::{core_revision, decode_watch, encode, join, keys, requests},
+    records::{encode, join, keys, requests},
 };
 
 /// How many flows share one commit when many are applied.
@@ -33,10 +38,6 @@ const APPLY_CHUNK: usize = 64;
 const RECORD_EXTRA: usize = 1024;
 /// How many such commits are under way at once.
 const APPLY_COMMITS: usize = 4;
-/// How often a change is tried again that raced with another.
-const TRIES: usize = 5;
-/// How long the store may take for one commit.
-const COMMIT_PATIENCE: Duration = Duration::from_secs(5);
 /// How long an answer waits for the cluster state to reach its commit.
 const REACH_PATIENCE: Duration = Duration::from_secs(2);
 
@@ -229,7 +230,7 @@ impl ServerBackend {
             let changed = {
                 let snapshot = self.read_model.snapshot();
                 let now = there.modified.max(snapshot.revision());
-                let seen = seen_as(snapshot.records(), id, &there);
+                let seen = requests::Seen::within(snapshot.records(), id, &there);
                 let lineage = snapshot.records().cluster.as_ref().map_or(0, |cluster| cluster.value.lineage);
                 let changed = requests::changed(id, seen, change, lineage, now)?;
                 if let FlowChange::Move { to } = change {
@@ -250,28 +251,11 @@ impl ServerBackend {
     }
 
     async fn read_flow(&self, id: &FlowId) -> Result<Option<Stored<Arc<Flow>>>, Refusal> {
-        let key = keys::flow(id);
-        let read = self.world.within(COMMIT_PATIENCE, self.store.read(vec![key.clone()])).await;
-        let snapshot = match read {
-            Some(Ok(snapshot)) => snapshot,
-            Some(Err(unavailable)) => return Err(Refusal::Unavailable(unavailable.why)),
-            None => return Err(Refusal::Unavailable("the store did not answer".to_owned())),
-        };
-        // The prefix of one flow's key may be another's whole key.
-        let Some(entry) = snapshot.entries.iter().find(|entry| entry.key == key) else { return Ok(None) };
-        decode_watch::stored(entry)
-            .map(Some)
-            .map_err(|error| Refusal::NotNow(format!("the record of {id} cannot be read: {error}")))
+        calls::read(&*self.world, &*self.store, keys::flow(id)).await
     }
 
     async fn commit(&self, txn: Txn) -> Result<Revision, Refusal> {
-        match self.world.within(COMMIT_PATIENCE, self.store.commit(txn)).await {
-            Some(Committed::Done(at)) => Ok(core_revision(at)),
-            Some(Committed::Refused(_)) => Err(Refusal::Raced),
-            Some(Committed::Unavailable(unavailable)) => Err(Refusal::Unavailable(unavailable.why)),
-            Some(Committed::Unknown(why)) => Err(Refusal::Unknown(why)),
-            None => Err(Refusal::Unknown("the store did not answer in time".to_owned())),
-        }
+        calls::commit(&*self.world, &*self.store, txn).await
     }
 }
 
@@ -308,13 +292,6 @@ fn chunks(specs: Vec<Spec>) -> Vec<Vec<Spec>> {
     chunks
 }
 
-/// What may be said of a flow record: a verdict that the cluster state does not show yet is no loss, because
-/// the less is taken for settled.
-fn seen_as<'a>(cluster_state: &ClusterState, id: &FlowId, there: &'a Stored<Arc<Flow>>) -> requests::Seen<'a> {
-    let verdict = cluster_state.verdicts.get(id).map(|verdict| &verdict.value);
-    requests::Seen::new(&there.value, there.modified, verdict, cluster_state.assignments.get(id).map(|a| &*a.value))
-}
-
 /// What applying one spec writes, or its outcome if that is clear already.
 fn plan_apply(
     cluster_state: &ClusterState,
@@ -327,7 +304,7 @@ fn plan_apply(
     if !only_if.allows(has) {
         return settled(Err(Refusal::Stale { now: has }));
     }
-    let seen = there.map(|there| seen_as(cluster_state, &spec.id, there));
+    let seen = there.map(|there| requests::Seen::within(cluster_state, &spec.id, there));
     match requests::applied(seen, spec.document()) {
         Err(refusal) => settled(Err(refusal)),
         // It is the same only while the record is as seen: that is judged with the others' commit.

@@ -128,6 +128,13 @@ pub struct Supervision {
 }
 
 impl Document {
+    /// True if a pipeline does the same by either document.
+    pub fn same_pipeline(&self, other: &Document) -> bool {
+        // Named one by one, so that whoever adds a field decides here.
+        let Document { id, labels: _, params, source, codec, sink, placement: _, supervision: _ } = self;
+        (id, params, source, codec, sink) == (&other.id, &other.params, &other.source, &other.codec, &other.sink)
+    }
+
     /// After how much silence a connection is given up, if ever. Without positions, what a feed repeats on each connect
     /// would be stored each time: there it has to be asked for.
     pub fn reconnects_after(&self) -> Option<Duration> {

@@ -65,12 +65,7 @@ impl OutcomeView {
 
     /// A flow that is as asked for.
     pub(in crate::api) fn done(id: impl Into<String>, effect: ApplyEffect, revision: Revision) -> OutcomeView {
-        let outcome = match effect {
-            ApplyEffect::Created => "created",
-            ApplyEffect::Updated => "updated",
-            ApplyEffect::Unchanged => "unchanged",
-        };
-        OutcomeView { id: id.into(), outcome: outcome.to_owned(), revision: Some(revision.0), error: None }
+        OutcomeView { id: id.into(), outcome: effect.as_str().to_owned(), revision: Some(revision.0), error: None }
     }
 }
 

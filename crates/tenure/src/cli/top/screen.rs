@@ -117,9 +117,8 @@ fn within(mut lines: Vec<Line>, most: usize) -> Vec<Line> {
     lines
 }
 
-/// What users and upstreams wrote moves no cursor.
 fn painted((tone, text): Line, width: usize) -> String {
-    let shown: String = text.chars().take(width).map(|c| if c.is_control() { '\u{fffd}' } else { c }).collect();
+    let shown: String = show::printable(&text).chars().take(width).collect();
     match tone {
         Tone::Plain => shown,
         Tone::Dim => shown.dimmed().to_string(),

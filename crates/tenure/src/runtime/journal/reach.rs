@@ -3,8 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::FutureExt as _;
-use reqwest::redirect::Policy;
-use tenure_aws::{DynamoDb, Environment, Provider};
+use tenure_aws::DynamoDb;
 use tenure_store_journal::{
     driver::{Driver, Unopened},
     dynamodb,
@@ -82,9 +81,7 @@ fn find<'a>(options: &config::Config, database: &'a config::JournalDatabase) -> 
             Ok((Table::Postgres(login, &postgres.table), place))
         }
         config::JournalDatabase::DynamoDb(config::DynamoDbStore { table, region, endpoint }) => {
-            let http = http::public().connect_timeout(CONNECT).redirect(Policy::none()).build();
-            let provider = Provider::new(Environment::of_this_process(), http.map_err(|error| error.to_string())?);
-            let client = DynamoDb::new(provider, region.as_deref(), endpoint.as_deref());
+            let client = DynamoDb::new(http::aws(CONNECT)?, region.as_deref(), endpoint.as_deref());
             let client = client.map_err(|error| error.to_string())?;
             let place = format!("{}, table {table}", client.host());
             Ok((Table::DynamoDb(client, table), place))
