@@ -13,9 +13,13 @@ pub(crate) fn flow_yaml(data: &[u8]) {
         sound(&found.spec);
     }
     assert_eq!(Gathered::from_text("f.yaml", text), all, "reading is deterministic");
-    let (before, wrong) = (all.found.len(), all.mistakes.len());
+    let (before, wrong) = (all.found.len() + all.catalogs.len(), all.mistakes.len());
     all.find_twins();
-    assert_eq!(before - all.found.len(), all.mistakes.len() - wrong, "each twin is complained about");
+    assert_eq!(
+        before - all.found.len() - all.catalogs.len(),
+        all.mistakes.len() - wrong,
+        "each twin is complained about"
+    );
 }
 
 /// Reads a text as `PUT /v1/flows/ID` does.

@@ -8,6 +8,7 @@
 
 mod api;
 mod records;
+mod catalog;
 mod codecs;
 mod config;
 mod documents;
@@ -68,6 +69,7 @@ targets! {
     "a flow file in YAML": documents::flow_yaml, yaml_seeds;
     "the JSON body that one flow is put with": documents::flow_json, json_seeds;
     "a JSON array or NDJSON of flows": documents::flow_list, list_seeds;
+    "the list of a catalog, in any format": catalog::catalog_rows, row_seeds;
     "tenure.toml": config::config_toml, toml_seeds;
     "names, spans of time, templates": config::words, word_seeds;
     "any calls of the HTTP API": api::api_calls, call_seeds;

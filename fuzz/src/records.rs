@@ -37,6 +37,9 @@ pub(crate) fn store_key(data: &[u8]) {
         }
         KeyKind::Office => keys::OFFICE.into(),
         KeyKind::Cluster => keys::CLUSTER.into(),
+        KeyKind::Catalog(name) => keys::catalog(&name),
+        KeyKind::Sync(name) => keys::sync(&name),
+        KeyKind::Sealing => keys::SEALING.into(),
     };
     assert_eq!(written.as_ref(), text);
     let covered = decode_watch::cluster_state_prefixes().iter().any(|prefix| text.starts_with(prefix.as_ref()));

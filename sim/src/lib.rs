@@ -2,7 +2,7 @@
 //! committer and its memory store, as they are, in a world that is drawn from a seed.
 //!
 //! ```text
-//!   seed --> episode: machines, feeds, faults          history --> invariants (one sentence each)
+//!   seed --> one run: machines, feeds, faults          history --> invariants (one sentence each)
 //!                |                                        ^
 //!                v                                        | what truly happens
 //!   executor (event heap, true time) --- world (one process's clock and tasks)
@@ -13,6 +13,7 @@
 //! What is modelled rather than run: the network, the databases' locks and commits, the feeds, the
 //! machines' clocks, power and signals. The embedded engine is simulated by itself (`tenure-sim-embedded`).
 
+pub mod catalog;
 pub mod cluster;
 pub mod database;
 pub mod store;

@@ -3,6 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -22,6 +23,10 @@ use tenure_core::{
 };
 
 use crate::{
+    catalog::{
+        self, Scenario,
+        list::{self, List},
+    },
     cluster::{Blueprint, Cluster, Surroundings},
     database::Database,
     event::Event,
@@ -140,13 +145,19 @@ impl Size {
 pub fn run(seed: u64, options: &Options) -> Report {
     let dice = Dice::from_seed(seed).fork("tenure");
     let mut size = Size::of(&mut dice.fork("size"));
+    let has_catalog = seed >= catalog::FIRST_SEED;
+    if has_catalog {
+        size = Size { servers: 3, workers: 2, flows: 5, ..size };
+    }
     if let Some(flows) = options.flows {
         size.flows = flows.min(size.flows);
     }
     let start = Time::default().after(SETTLING);
     let drawn = || fault::draw(&mut dice.fork("faults"), size.faults, start, start.after(size.chaos));
-    let faults = options.faults.clone().unwrap_or_else(drawn);
-    let stage = Stage::build(&dice, size, options.keep);
+    let mut faults = options.faults.clone().unwrap_or_else(drawn);
+    // A clock that jumps shortens `removals.after`, and the id of a flow that is removed is free for a row.
+    faults.retain(|fault| !has_catalog || !matches!(fault.what, What::Jump(..) | What::Remove(..)));
+    let stage = Stage::build(&dice, size, has_catalog, options.keep);
     let (_, panic) = panics::heard(|| stage.play(&faults, options));
     if let Some(detail) = panic {
         stage.around.history.accuse(Violation { rule: "nothing_panics", detail });
@@ -191,7 +202,7 @@ const SHOWN_EVERY: Duration = Duration::from_secs(20);
 const LIVE_EVERY: Duration = Duration::from_millis(200);
 
 impl Stage {
-    fn build(dice: &Dice, size: Size, keep: bool) -> Stage {
+    fn build(dice: &Dice, size: Size, has_catalog: bool, keep: bool) -> Stage {
         let executor = Executor::new();
         let history = History::new(executor.clone(), keep);
         let net = Net::new(dice.fork("net"));
@@ -203,7 +214,12 @@ impl Stage {
         let databases: Vec<Database> = (0..SINKS).map(database).collect();
         let mut kinds = dice.fork("flows");
         let flows: Vec<(Spec, Feed)> = (0..size.flows).map(|n| flow(n, &mut kinds)).collect();
-        let feeds: BTreeMap<FlowId, Feed> = flows.iter().map(|(spec, feed)| (spec.id.clone(), *feed)).collect();
+        let mut feeds: BTreeMap<FlowId, Feed> = flows.iter().map(|(spec, feed)| (spec.id.clone(), *feed)).collect();
+        let list = has_catalog.then(|| Arc::new(Mutex::new(List::new(dice.fork("list")))));
+        for n in list::FEEDS.filter(|_| has_catalog) {
+            let feed = Feed { class: Class::Resumes, alone: false, poison: None, ..flow(0, &mut kinds).1 };
+            feeds.insert(list::flow_id(n), feed);
+        }
         for (spec, feed) in &flows {
             let named = kinds.below(2) == 0;
             if let Some(record) = feed.poison {
@@ -211,7 +227,7 @@ impl Stage {
             }
         }
         let upstream = Upstream::new(executor.clone(), net.clone(), history.clone(), feeds, dice.fork("upstream"));
-        let around = Surroundings { executor, history, net, depot, databases, upstream, paper: Paper::default() };
+        let around = Surroundings { executor, history, net, depot, databases, upstream, paper: Paper::default(), list };
         let mut machines = dice.fork("machines");
         let servers_run_flows = size.workers == 0 || machines.below(2) == 0;
         let count = size.servers + size.workers;
@@ -251,6 +267,7 @@ impl Stage {
             self.befall(number, fault);
         }
         let peace = faults.iter().map(over).max().unwrap_or_default().max(Time::default().after(SETTLING));
+        let scenario = Scenario::begin(&self.around, &self.cluster, peace);
         if !self.until(peace) {
             return;
         }
@@ -271,7 +288,11 @@ impl Stage {
         if !self.until(peace.after(PEACE + FLUSHING)) {
             return;
         }
-        self.documents.iter().for_each(|spec| self.judge_records(spec));
+        self.documents.iter().for_each(|spec| self.judge_records(&spec.id));
+        if let Some(scenario) = scenario {
+            let flows = scenario.conclude(|span| _ = self.until(executor.now().after(span)));
+            flows.iter().for_each(|id| self.judge_records(id));
+        }
         executor.run_until(executor.now(), || true);
     }
 
@@ -396,9 +417,9 @@ impl Stage {
     }
 
     /// And when the feeds have run dry, everything is in the sinks.
-    fn judge_records(&self, spec: &Spec) {
+    fn judge_records(&self, id: &FlowId) {
         let accuse = |rule, detail| self.around.history.accuse(Violation { rule, detail });
-        let (id, upstream) = (&spec.id, &self.around.upstream);
+        let upstream = &self.around.upstream;
         let Some(feed) = upstream.feed(id) else { return };
         let table = self.around.databases.iter().flat_map(|database| database.table(id)).collect::<Vec<_>>();
         let newest = upstream.newest(id);

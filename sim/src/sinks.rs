@@ -214,7 +214,7 @@ impl SimSinks {
         };
         let number = match &sink.url {
             Secret::Env(name) => name.strip_prefix("DB").and_then(|number| number.parse::<usize>().ok()),
-            Secret::File(_) => None,
+            Secret::File(_) | Secret::Value(_) | Secret::Sealed(_) => None,
         };
         let hub = number.and_then(|number| self.hubs.get(number).cloned());
         hub.ok_or_else(|| Reason::new(Code::SecretMissing, "there is no such database"))

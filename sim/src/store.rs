@@ -4,7 +4,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
-        Arc, Mutex, Weak,
+        Arc, Mutex, OnceLock, Weak,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -27,6 +27,7 @@ use crate::{
     event::Event,
     executor::{Executor, OUTSIDE, lock},
     history::History,
+    invariant::Violation,
     time::Clock,
 };
 
@@ -46,7 +47,11 @@ struct Inner {
     memory: Memory,
     clock: Clock,
     state: Mutex<Changing>,
+    inspector: OnceLock<Box<Inspector>>,
 }
+
+/// Judges a commit that has happened, by what it wrote over.
+type Inspector = dyn Fn(&Txn, &Snapshot) -> Result<(), Violation> + Send + Sync;
 
 struct Changing {
     dice: Dice,
@@ -74,6 +79,7 @@ impl SimStore {
             history,
             memory: Memory::new(),
             clock,
+            inspector: OnceLock::new(),
             state: Mutex::new(Changing {
                 dice,
                 down: 0,
@@ -104,6 +110,11 @@ impl SimStore {
         depot
     }
 
+    /// Has every commit judged, with what its keys, the office and the cluster's record held before.
+    pub fn inspect(&self, judge: impl Fn(&Txn, &Snapshot) -> Result<(), Violation> + Send + Sync + 'static) {
+        self.0.inspector.get_or_init(|| Box::new(judge));
+    }
+
     /// The engine itself.
     pub fn memory(&self) -> &Memory {
         &self.0.memory
@@ -129,8 +140,16 @@ impl SimStore {
 
     fn happen(&self, txn: Txn) -> Option<Committed> {
         let written = self.assignments_in(&txn);
+        let inspected = self.0.inspector.get().and_then(|judge| {
+            let keys = txn.ops.iter().map(|(Op::Put(key, ..) | Op::Delete(key))| key.clone());
+            let before = self.0.memory.read(keys.chain([keys::OFFICE.into(), keys::CLUSTER.into()]).collect());
+            Some((judge, txn.clone(), before.now_or_never()?.ok()?))
+        });
         let committed = self.0.memory.commit(txn).now_or_never();
         if let Some(Committed::Done(_)) = committed {
+            if let Some(Err(violation)) = inspected.map(|(judge, txn, before)| judge(&txn, &before)) {
+                self.0.history.accuse(violation);
+            }
             written.into_iter().for_each(|event| self.0.history.record(event));
         }
         self.observe();

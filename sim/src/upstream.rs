@@ -18,12 +18,17 @@ use tenure_connect::{
     source::{Chunk, End, Opener, Source},
 };
 use tenure_core::{
-    flow::{Reason, Spec, reason::Code},
+    flow::{
+        Reason, Spec,
+        reason::Code,
+        spec::{Secret, Text},
+    },
     id::FlowId,
     moment::Dice,
 };
 
 use crate::{
+    catalog::list::MARKER,
     event::Event,
     executor::{Executor, Pid, Sleep, lock},
     history::History,
@@ -230,7 +235,15 @@ impl Opener for Dialer {
     ) -> BoxFuture<'static, Result<Box<dyn Source>, Reason>> {
         let (upstream, pid, machine) = (self.upstream.clone(), self.pid, self.machine);
         let (flow, position) = (spec.id.clone(), position.and_then(|p| p.0.parse().ok()));
+        let is_wrong = spec.source.tcp.as_ref().is_some_and(|tcp| tcp.address != "up:1")
+            || spec
+                .params
+                .values()
+                .any(|key| !matches!(key, Text::Secret(Secret::Value(key)) if key.starts_with(MARKER)));
         Box::pin(async move {
+            if is_wrong {
+                return Err(Reason::new(Code::SourceUnreachable, "a wrong port, or a wrong key"));
+            }
             let net = &upstream.0.net;
             let (Some(there), Some(back)) = (net.leg(machine, Place::Upstream), net.leg(Place::Upstream, machine))
             else {

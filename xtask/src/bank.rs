@@ -21,19 +21,35 @@ struct Bank {
     package: &'static str,
     /// How it is run, up to the seeds.
     run: &'static [&'static str],
+    /// The seed that it begins with.
+    first: u64,
 }
 
+/// From this seed on the product's simulator has a catalog.
+pub(crate) const CATALOG_SEED: u64 = 1_000_000;
+
 const BANKS: &[Bank] = &[
-    Bank { dir: "sim/bugs", package: "tenure-sim", run: &["run", "--no-shrink"] },
-    Bank { dir: "sim/embedded/bugs", package: "tenure-sim-embedded", run: &["run", "--fail-fast", "--no-shrink"] },
-    Bank { dir: "sim/journal/bugs", package: "tenure-sim-journal", run: &["run", "--fail-fast", "--no-shrink"] },
+    Bank { dir: "sim/bugs", package: "tenure-sim", run: &["run", "--no-shrink"], first: 0 },
+    Bank { dir: "sim/catalog/bugs", package: "tenure-sim", run: &["run", "--no-shrink"], first: CATALOG_SEED },
+    Bank {
+        dir: "sim/embedded/bugs",
+        package: "tenure-sim-embedded",
+        run: &["run", "--fail-fast", "--no-shrink"],
+        first: 0,
+    },
+    Bank {
+        dir: "sim/journal/bugs",
+        package: "tenure-sim-journal",
+        run: &["run", "--fail-fast", "--no-shrink"],
+        first: 0,
+    },
 ];
 
 /// Every one is found within so many seeds.
 const SEEDS: u64 = 1_000;
 
 /// There are so many at least.
-const BUGS_MIN: usize = 89;
+const BUGS_MIN: usize = 104;
 
 struct Bug {
     name: String,
@@ -203,7 +219,7 @@ impl Verdict {
     /// A seed at which the unmodified code is accused, too, has found something else than the bug.
     fn unless_accused(self, bank: &Bank, clean: &Path) -> Result<Verdict, Failed> {
         let Verdict::Caught { seeds, .. } = &self else { return Ok(self) };
-        match judge(&run(bank, clean, seeds - 1..*seeds)?) {
+        match judge(bank, &run(bank, clean, seeds - 1..*seeds)?) {
             Verdict::Missed => Ok(self),
             Verdict::Caught { by, .. } => {
                 Ok(Verdict::Broken(format!("at seed {} {by} accuses the unmodified code, too", seeds - 1)))
@@ -240,7 +256,7 @@ fn build(bank: &Bank, tree: &Path, scratch: &Path) -> Result<Result<PathBuf, Str
 }
 
 fn run(bank: &Bank, program: &Path, seeds: Range<u64>) -> Result<Output, Failed> {
-    let seeds = format!("{}..{}", seeds.start, seeds.end);
+    let seeds = format!("{}..{}", bank.first + seeds.start, bank.first + seeds.end);
     Command::new(program).args(bank.run).args(["--seeds", &seeds]).output().map_err(failed)
 }
 
@@ -251,15 +267,15 @@ fn build_and_run(bank: &Bank, tree: &Path, scratch: &Path, bug: &Bug) -> Result<
         Err(why) => return Ok(Verdict::Broken(why)),
     };
     if let Some(seed) = bug.seed
-        && let caught @ Verdict::Caught { .. } = judge(&run(bank, &program, seed..seed + 1)?)
+        && let caught @ Verdict::Caught { .. } = judge(bank, &run(bank, &program, seed..seed + 1)?)
     {
         return Ok(caught);
     }
-    Ok(judge(&run(bank, &program, 0..SEEDS)?))
+    Ok(judge(bank, &run(bank, &program, 0..SEEDS)?))
 }
 
 /// Both simulators say `seed 7: rule: what is wrong`, the first also when.
-fn judge(run: &Output) -> Verdict {
+fn judge(bank: &Bank, run: &Output) -> Verdict {
     if run.status.success() {
         return Verdict::Missed;
     }
@@ -273,7 +289,7 @@ fn judge(run: &Output) -> Verdict {
     }
     let seed: u64 = line.split(|c: char| !c.is_ascii_digit()).next().and_then(|n| n.parse().ok()).unwrap_or(0);
     let by = line.split(": ").nth(1).unwrap_or("?").to_owned();
-    Verdict::Caught { seeds: seed + 1, by }
+    Verdict::Caught { seeds: seed.saturating_sub(bank.first) + 1, by }
 }
 
 /// git must not look for the repository around the copy, or it would skip what is outside of it.

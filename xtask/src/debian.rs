@@ -62,7 +62,7 @@ fn has_postgres() -> bool {
     on_path("initdb") || versions.map(|v| v.path().join("bin/initdb")).any(|initdb: PathBuf| initdb.exists())
 }
 
-fn on_path(program: &str) -> bool {
+pub(crate) fn on_path(program: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::split_paths(&path).any(|dir| dir.join(program).exists())
 }

@@ -74,7 +74,7 @@ impl Program {
 /// Makes them in `target/dist` and tries them. CI takes the program that its tests have made, and builds none.
 pub(crate) fn dist(program: &Program) -> Result<(), Failed> {
     if let Program::Release = program {
-        run("program", "cargo", &["build", "--release", "--locked"])?;
+        run("program", "cargo", &["build", "--release", "--locked", "--features", "mongodb"])?;
     }
     let name = format!("tenure-{VERSION}-{}-{}", consts::ARCH, consts::OS);
     let files = format!("{OUT}/{name}");

@@ -39,8 +39,8 @@ const MEASURING: &[&str] = &["demo", "drain", "failover", "join"];
 /// How each process test is run: each of its tests fills a part of the machine.
 const ONE_BY_ONE: &[&str] = &["--test-threads=1", "--nocapture"];
 
-/// The test files that measure, and all others, but for the one that is left out.
-pub(crate) fn test_files(left_out: Option<&str>) -> Result<(Vec<TestFile>, Vec<TestFile>), Failed> {
+/// The test files that measure, and all others, but for those whose names end in one of these.
+pub(crate) fn test_files(left_out: &[&str]) -> Result<(Vec<TestFile>, Vec<TestFile>), Failed> {
     let mut parts = Vec::new();
     for part in PARTS {
         parts.extend(tests_of(part)?);
@@ -48,11 +48,11 @@ pub(crate) fn test_files(left_out: Option<&str>) -> Result<(Vec<TestFile>, Vec<T
     // `cargo test` runs all files of a name.
     parts.sort();
     parts.dedup();
-    parts.retain(|name| Some(name.as_str()) != left_out);
     let processes = tests_of(PROCESSES)?.into_iter().map(|name| TestFile { name, harness: ONE_BY_ONE });
     let (measuring, mut others): (Vec<_>, Vec<_>) = processes.partition(|file| MEASURING.contains(&file.name.as_str()));
     // Last, because the longest are among the processes.
     others.extend(parts.into_iter().map(|name| TestFile { name, harness: &[] }));
+    others.retain(|file| !left_out.iter().any(|server| file.name.ends_with(server)));
     Ok((measuring, others))
 }
 
@@ -98,7 +98,7 @@ mod tests {
         let members: BTreeSet<&str> = members.trim_end_matches(']').split(", ").map(|m| m.trim_matches('"')).collect();
         let known: BTreeSet<&str> = PARTS.iter().copied().chain([PROCESSES]).collect();
         assert_eq!(members, known);
-        let (measuring, others) = test_files(None).unwrap();
+        let (measuring, others) = test_files(&[]).unwrap();
         assert_eq!(measuring.len(), MEASURING.len());
         let names: Vec<&str> = measuring.iter().chain(&others).map(|file| file.name.as_str()).collect();
         assert!(names.contains(&"failover") && names.contains(&"tidy"));

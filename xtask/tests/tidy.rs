@@ -67,7 +67,7 @@ fn the_arrows_between_crates_are_the_ones_of_the_architecture() {
     assert_eq!(ours("crates/store-embedded"), ["tenure-store"], "no engine leans on another");
     assert_eq!(ours("crates/aws"), [""; 0], "sources and the store both build on it, and may not meet there");
     assert_eq!(ours("crates/store-journal"), ["tenure-aws", "tenure-store"], "no engine leans on another");
-    assert_eq!(ours("crates/connect"), ["tenure-core"], "a connector cannot write cluster state");
+    assert_eq!(ours("crates/connect"), ["tenure-aws", "tenure-core"], "a connector cannot write cluster state");
     assert_eq!(ours("crates/fleet"), ["tenure-connect", "tenure-core"], "it knows nodes as processes only");
 }
 

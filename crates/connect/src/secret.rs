@@ -8,19 +8,21 @@ use tenure_core::flow::{Reason, reason::Code, spec::Secret};
 /// [`Code::SecretMissing`], naming the variable or the file and never a value.
 pub(crate) fn resolve(secret: &Secret) -> Result<String, Reason> {
     let missing = |detail: String| Reason::new(Code::SecretMissing, detail);
-    let value = match secret {
-        Secret::Env(name) => std::env::var(name).map_err(|_| {
-            missing(format!("the environment variable {name} is not set on this node (or is not text)"))
-        })?,
-        Secret::File(path) => std::fs::read_to_string(path)
-            .map_err(|error| missing(format!("the file {path} cannot be read on this node: {error}")))?,
+    let (place, value) = match secret {
+        Secret::Env(name) => {
+            let value = std::env::var(name).map_err(|_| "is not set on this node (or is not text)".to_owned());
+            (format!("the environment variable {name}"), value)
+        }
+        Secret::File(path) => {
+            let value = std::fs::read_to_string(path).map_err(|error| format!("cannot be read on this node: {error}"));
+            (format!("the file {path}"), value)
+        }
+        Secret::Value(value) => return Ok(value.trim().to_owned()),
+        Secret::Sealed(_) => return Err(missing("a sealed secret is opened by nodes of its cluster only".to_owned())),
     };
+    let value = value.map_err(|why| missing(format!("{place} {why}")))?;
     let value = value.trim();
     if value.is_empty() {
-        let place = match secret {
-            Secret::Env(name) => format!("the environment variable {name}"),
-            Secret::File(path) => format!("the file {path}"),
-        };
         return Err(missing(format!("{place} is empty on this node")));
     }
     Ok(value.to_owned())

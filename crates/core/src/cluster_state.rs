@@ -6,9 +6,10 @@ use std::{collections::BTreeMap, fmt, sync::Arc};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    id::{FlowId, NodeName, Revision, SessionId},
+    catalog::{Catalog, CatalogSync, Owner},
+    id::{CatalogName, FlowId, NodeName, Revision, SessionId},
     mirror::Absorb,
-    record::{Assignment, ClusterRecord, Cordon, Flow, Node, StopRecord},
+    record::{Assignment, ClusterRecord, Cordon, Flow, Node, SealingRecord, StopRecord},
 };
 
 /// A record with the revisions that made it.
@@ -48,6 +49,12 @@ pub enum Fact {
     Office(Option<Stored<CoordinatorRecord>>),
     /// The cluster's own facts.
     Cluster(Option<Stored<ClusterRecord>>),
+    /// A list of feeds.
+    Catalog(CatalogName, Option<Stored<Arc<Catalog>>>),
+    /// What its reader remembers.
+    Sync(CatalogName, Option<Stored<CatalogSync>>),
+    /// The keys of sealed secrets.
+    Sealing(Option<Stored<SealingRecord>>),
 }
 
 /// All records that placement, lifecycle and the API need.
@@ -67,6 +74,12 @@ pub struct ClusterState {
     pub office: Option<Stored<CoordinatorRecord>>,
     /// The cluster's own facts.
     pub cluster: Option<Stored<ClusterRecord>>,
+    /// The lists of feeds.
+    pub catalogs: BTreeMap<CatalogName, Stored<Arc<Catalog>>>,
+    /// What their reader remembers.
+    pub syncs: BTreeMap<CatalogName, Stored<CatalogSync>>,
+    /// The keys of sealed secrets.
+    pub sealing: Option<Stored<SealingRecord>>,
 }
 
 impl ClusterState {
@@ -100,6 +113,13 @@ impl ClusterState {
         self.nodes.get(node).filter(|node| node.session() == session)
     }
 
+    /// The catalog that a flow belongs to, while that very catalog is there.
+    pub fn owner_of<'f>(&self, flow: &'f Flow) -> Option<&'f Owner> {
+        flow.owner
+            .as_ref()
+            .filter(|owner| self.catalogs.get(&owner.catalog).is_some_and(|it| it.created == owner.created))
+    }
+
     /// What an operator said about the node.
     pub fn cordon(&self, node: &NodeName) -> Option<Cordon> {
         self.cordons.get(node).map(|cordon| cordon.value)
@@ -118,6 +138,9 @@ impl Absorb for ClusterState {
             Fact::Verdict(id, now) => keep(&mut self.verdicts, id, now),
             Fact::Office(now) => self.office = now,
             Fact::Cluster(now) => self.cluster = now,
+            Fact::Catalog(name, now) => keep(&mut self.catalogs, name, now),
+            Fact::Sync(name, now) => keep(&mut self.syncs, name, now),
+            Fact::Sealing(now) => self.sealing = now,
         }
     }
 }
@@ -133,6 +156,13 @@ impl Stored<Arc<Node>> {
     /// The session that the record belongs to.
     pub fn session(&self) -> SessionId {
         SessionId(self.created.0)
+    }
+}
+
+impl Stored<Arc<Catalog>> {
+    /// What its flows carry.
+    pub fn owner(&self) -> Owner {
+        Owner { catalog: self.value.document.catalog.clone(), created: self.created }
     }
 }
 
@@ -153,6 +183,9 @@ impl fmt::Display for Fact {
             Fact::Verdict(id, now) => ("verdict", id.as_str(), now.as_ref().map(|s| s.modified)),
             Fact::Office(now) => ("office", "", now.as_ref().map(|s| s.modified)),
             Fact::Cluster(now) => ("cluster", "", now.as_ref().map(|s| s.modified)),
+            Fact::Catalog(name, now) => ("catalog", name.as_str(), now.as_ref().map(|s| s.modified)),
+            Fact::Sync(name, now) => ("sync", name.as_str(), now.as_ref().map(|s| s.modified)),
+            Fact::Sealing(now) => ("sealing", "", now.as_ref().map(|s| s.modified)),
         };
         match modified {
             Some(at) => write!(f, "{kind} {name} {at}"),

@@ -15,6 +15,11 @@ pub struct FlowId(Arc<str>);
 #[serde(try_from = "String", into = "String")]
 pub struct NodeName(Arc<str>);
 
+/// The name of a catalog: `[a-z0-9][a-z0-9._-]{0,62}`. Cheap to clone.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct CatalogName(Arc<str>);
+
 /// One life of a node under one store lease: the revision that created its node record, so later
 /// sessions always compare greater.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
@@ -29,7 +34,7 @@ pub struct Revision(pub u64);
 /// A name that breaks the rule for its kind. Nothing was changed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BadName {
-    /// What kind of name was wanted: `flow id` or `node name`.
+    /// What kind of name was wanted, such as `flow id`.
     pub kind: &'static str,
     /// The name as given.
     pub given: String,
@@ -108,6 +113,7 @@ macro_rules! name {
 
 name!(FlowId, "flow id", 128);
 name!(NodeName, "node name", 63);
+name!(CatalogName, "catalog name", 63);
 
 impl fmt::Display for SessionId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -11,8 +11,10 @@
 //! 6. [`node`], [`coordinator`]: the two machines.
 //! 7. [`motion`]: how servers agree that a process is gone.
 //! 8. [`upstream`]: how fast connections to one host are opened.
+//! 9. [`catalog`]: how flows follow a list of feeds.
 
 pub mod calendar;
+pub mod catalog;
 pub mod flow;
 pub mod grant;
 pub mod session;

@@ -19,8 +19,15 @@ pub const LATER: &[(&str, Release)] = &[
     ("codec.ndjson.where", Release(0, 2, 0)),
     ("params.*.env", Release(0, 2, 0)),
     ("params.*.file", Release(0, 2, 0)),
+    ("params.*.sealed", Release(0, 2, 0)),
+    ("params.*.text", Release(0, 2, 0)),
+    ("params.*.value", Release(0, 2, 0)),
+    ("sink.postgres.columns.*.param", Release(0, 2, 0)),
+    ("sink.postgres.url.sealed", Release(0, 2, 0)),
+    ("sink.postgres.url.value", Release(0, 2, 0)),
     ("sink.postgres.on_conflict", Release(0, 2, 0)),
     ("sink.postgres.empty_as_null", Release(0, 2, 0)),
+    ("sink.sqlite.columns.*.param", Release(0, 2, 0)),
     ("sink.sqlite.on_conflict", Release(0, 2, 0)),
     ("sink.sqlite.empty_as_null", Release(0, 2, 0)),
     ("source.exec.hello.[]", Release(0, 2, 0)),
@@ -82,6 +89,14 @@ pub fn unread<'n>(document: &Document, nodes: impl Iterator<Item = (&'n NodeName
     let (place, since) = *used(document, oldest).first()?;
     let older = nodes.into_iter().filter(|(.., release)| *release < since);
     Some(Unread { place, since, nodes: older.map(|(node, version, _)| (node.clone(), version.to_owned())).collect() })
+}
+
+/// Those of these nodes that know no catalogs, if there are some.
+pub fn unread_catalogs<'n>(nodes: impl Iterator<Item = (&'n NodeName, &'n str)>) -> Option<Unread> {
+    let since = Release(0, 2, 0);
+    let older = nodes.filter(|(_, version)| Release::of(version) < since);
+    let nodes: Vec<_> = older.map(|(node, version)| (node.clone(), version.to_owned())).collect();
+    (!nodes.is_empty()).then_some(Unread { place: "catalogs", since, nodes })
 }
 
 /// The release that can read all of the document; the default if every one can that is not older than `known`.

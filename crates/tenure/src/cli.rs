@@ -2,6 +2,7 @@
 //! only, or nothing at all; `verify` also asks the sinks.
 
 mod apply;
+mod catalog;
 mod check;
 mod client;
 mod cluster;
@@ -87,6 +88,9 @@ enum Command {
     /// Look at flows, stop them, move them.
     #[command(subcommand, visible_alias = "flows", after_help = flow::EXAMPLES)]
     Flow(flow::Flow),
+    /// Look at lists of feeds that the cluster reads from a database, approve what they hold.
+    #[command(subcommand, visible_alias = "catalogs", after_help = catalog::EXAMPLES)]
+    Catalog(catalog::Catalog),
     /// Look at nodes, take them out of service.
     #[command(subcommand, visible_alias = "nodes", after_help = node::EXAMPLES)]
     Node(node::Node),
@@ -162,6 +166,7 @@ fn perform(cli: Cli) -> Result<ExitCode, Failure> {
         Command::Man => done(man::run()),
         Command::Apply(apply) => done(asking(&ask, async |client| apply.run(client).await)),
         Command::Flow(flow) => done(asking(&ask, async |client| flow.run(client).await)),
+        Command::Catalog(catalog) => done(asking(&ask, async |client| catalog.run(client).await)),
         Command::Node(node) => done(asking(&ask, async |client| node.run(client).await)),
         Command::Cluster(cluster) => done(asking(&ask, async |client| cluster.run(client).await)),
         Command::Token(token) => done(token.run()),

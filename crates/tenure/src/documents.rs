@@ -1,4 +1,4 @@
-//! Flow documents as people write them: YAML or JSON, one or many, from files, directories,
+//! Flows and catalogs as people write them: YAML or JSON, one or many, from files, directories,
 //! standard input or a request's body. Everything that is wrong is named with its place.
 //!
 //! ```text
@@ -7,9 +7,11 @@
 //!
 //! JSON takes a short cut past the tree, and comes back to it only when something is wrong.
 
+mod catalog;
 pub(crate) mod diagnosis;
 pub(crate) mod location;
 mod split;
+mod template;
 pub(crate) mod tree;
 
 use std::{
@@ -20,16 +22,19 @@ use std::{
     sync::Arc,
 };
 
+use serde::Serialize;
 use tenure_core::{
+    catalog::CatalogDocument,
     flow::{
         Document, Spec,
-        spec::{DOCUMENT_MAX, SpecProblem},
+        spec::{DOCUMENT_MAX, HasSecrets, Secret, SpecProblem},
     },
-    id::FlowId,
 };
 
+pub use catalog::FoundCatalog;
 pub use location::{Mistake, TextLocation, in_words};
 use split::Piece;
+pub use template::Template;
 use tree::Node;
 
 /// A good document, and where it stands.
@@ -44,8 +49,10 @@ pub struct Found {
 /// What was read: the good documents, and everything that is wrong with the others.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Gathered {
-    /// The good ones, in the order they were found.
+    /// The good flows, in the order they were found.
     pub found: Vec<Found>,
+    /// The good catalogs.
+    pub catalogs: Vec<FoundCatalog>,
     /// What is wrong with the others.
     pub mistakes: Vec<Mistake>,
     /// Files of directories that were not read, because their names end differently.
@@ -80,7 +87,7 @@ impl Gathered {
         let mut all = Gathered::default();
         for piece in &pieces {
             match read_piece(&name, piece) {
-                Ok(found) => all.found.extend(found),
+                Ok(found) => all.add(found),
                 Err(mistakes) => all.mistakes.extend(mistakes),
             }
         }
@@ -93,26 +100,22 @@ impl Gathered {
 
     fn add(&mut self, other: Gathered) {
         self.found.extend(other.found);
+        self.catalogs.extend(other.catalogs);
         self.mistakes.extend(other.mistakes);
         self.passed_over.extend(other.passed_over);
     }
 
     /// Takes out documents whose id occurred before, and complains about each.
     pub fn find_twins(&mut self) {
-        let mut first: HashMap<FlowId, TextLocation> = HashMap::with_capacity(self.found.len());
-        let mut twins = Vec::new();
-        self.found.retain(|found| match first.get(&found.spec.id) {
-            None => {
-                first.insert(found.spec.id.clone(), found.place.clone());
-                true
-            }
-            Some(before) => {
-                let message = format!("the id {} is given twice in one apply; first at {before}", found.spec.id);
-                twins.push(Mistake { place: found.place.clone(), message, shown: None, width: 1 });
-                false
-            }
-        });
-        self.mistakes.append(&mut twins);
+        let mut first: HashMap<String, TextLocation> = HashMap::with_capacity(self.found.len());
+        let mut is_first = |what: String, place: &TextLocation| {
+            let Some(before) = first.get(&what) else { return first.insert(what, place.clone()).is_none() };
+            let message = format!("the {what} is given twice in one apply; first at {before}");
+            self.mistakes.push(Mistake { place: place.clone(), message, shown: None, width: 1 });
+            false
+        };
+        self.found.retain(|found| is_first(format!("id {}", found.spec.id), &found.place));
+        self.catalogs.retain(|found| is_first(format!("catalog {}", found.document.catalog), &found.place));
     }
 }
 
@@ -121,15 +124,36 @@ impl Gathered {
 /// # Errors
 /// Everything that is wrong with it. Lines are counted from `line`.
 pub fn from_json(name: &str, line: usize, text: &str) -> Result<Spec, Vec<Mistake>> {
+    let flow = |mut all: Gathered| all.found.pop().map(|found| found.spec);
+    only(name, line, text, flow, "expected a flow, found a catalog; that is put to /v1/catalogs/NAME")
+}
+
+/// The same for a catalog.
+///
+/// # Errors
+/// Everything that is wrong with it.
+pub fn catalog_from_json(name: &str, text: &str) -> Result<CatalogDocument, Vec<Mistake>> {
+    let catalog = |mut all: Gathered| all.catalogs.pop().map(|found| found.document);
+    only(name, 1, text, catalog, "expected a catalog, found a flow")
+}
+
+/// The one document of a text, if it is of the kind that `wanted` takes.
+fn only<T>(
+    name: &str,
+    line: usize,
+    text: &str,
+    wanted: impl FnOnce(Gathered) -> Option<T>,
+    other_kind: &str,
+) -> Result<T, Vec<Mistake>> {
     let piece = Piece { text, line, column: 1, json: true };
-    let mut found = read_piece(&name.into(), &piece)?;
-    let is_list = found.len() > 1 || text.trim_start().starts_with(['[', '-']);
-    match found.pop() {
+    let all = read_piece(&name.into(), &piece)?;
+    let found = match all.found.len() + all.catalogs.len() {
+        0 => Err("there is no document here"),
+        1 if !text.trim_start().starts_with(['[', '-']) => wanted(all).ok_or(other_kind),
         // One of several would be used, and the others forgotten.
-        Some(_) if is_list => Err(vec![whole(&name.into(), &piece, "expected one document, found a list")]),
-        Some(found) => Ok(found.spec),
-        None => Err(vec![whole(&name.into(), &piece, "there is no document here")]),
-    }
+        _ => Err("expected one document, found a list"),
+    };
+    found.map_err(|message| vec![whole(&name.into(), &piece, message)])
 }
 
 /// Cuts a JSON array, or JSON documents one after another, into its documents, each with its line.
@@ -193,25 +217,26 @@ fn named(name: &str, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{name}: {why}"))
 }
 
-fn read_piece(name: &Arc<str>, piece: &Piece<'_>) -> Result<Vec<Found>, Vec<Mistake>> {
+fn read_piece(name: &Arc<str>, piece: &Piece<'_>) -> Result<Gathered, Vec<Mistake>> {
     if piece.json
         && let Ok(document) = serde_json::from_str::<Document>(piece.text)
         && let Ok(spec) = checked(document)
     {
         let place = TextLocation { file: name.clone(), line: piece.line, column: piece.column };
-        return Ok(vec![Found { spec, place }]);
+        return Ok(Gathered { found: vec![Found { spec, place }], ..Gathered::default() });
     }
     let tree =
         tree::parse(piece).map_err(|fault| told_by_json(name, piece).unwrap_or_else(|| vec![fault.at(name, piece)]))?;
-    let mut found = Vec::new();
+    let mut all = Gathered::default();
     let mut mistakes = Vec::new();
     for node in tree.documents() {
-        match read_node(name, piece, node) {
-            Ok(one) => found.push(one),
-            Err(wrong) => mistakes.extend(wrong),
-        }
+        let read = match catalog::is_catalog(node) {
+            true => catalog::read_node(name, piece, node).map(|one| all.catalogs.push(one)),
+            false => read_node(name, piece, node).map(|one| all.found.push(one)),
+        };
+        mistakes.extend(read.err().into_iter().flatten());
     }
-    if mistakes.is_empty() { Ok(found) } else { Err(mistakes) }
+    if mistakes.is_empty() { Ok(all) } else { Err(mistakes) }
 }
 
 /// What is wrong with a document that is JSON, but holds characters that YAML has no place for.
@@ -234,22 +259,32 @@ fn told_by_json(name: &Arc<str>, piece: &Piece<'_>) -> Option<Vec<Mistake>> {
 
 fn read_node(name: &Arc<str>, piece: &Piece<'_>, node: &Node) -> Result<Found, Vec<Mistake>> {
     let document = diagnosis::read::<Document>(node).map_err(|fault| vec![fault.at(name, piece)])?;
-    let spec = checked(document).map_err(|problems| {
-        problems
-            .into_iter()
-            .map(|p| location::Fault { spot: node.find(&p.path), message: p.to_string() }.at(name, piece))
-            .collect::<Vec<_>>()
-    })?;
+    let spec = checked(document).map_err(|problems| placed(name, piece, node, problems))?;
     Ok(Found { spec, place: node.find("id").place(name) })
 }
 
+fn placed(name: &Arc<str>, piece: &Piece<'_>, node: &Node, problems: Vec<SpecProblem>) -> Vec<Mistake> {
+    let fault = |problem: SpecProblem| location::Fault { spot: node.find(&problem.path), message: problem.to_string() };
+    problems.into_iter().map(|problem| fault(problem).at(name, piece)).collect()
+}
+
 fn checked(document: Document) -> Result<Spec, Vec<SpecProblem>> {
-    let length = serde_json::to_vec(&document).map_or(0, |json| json.len());
-    if length > DOCUMENT_MAX {
-        let message = format!("the document is too long: {length} bytes as JSON; at most {DOCUMENT_MAX}");
-        return Err(vec![SpecProblem { path: String::new(), message }]);
-    }
+    storable(&document).map_err(|problem| vec![problem])?;
     document.check()
+}
+
+/// What holds for any document that people give.
+fn storable(document: &(impl Serialize + HasSecrets)) -> Result<(), SpecProblem> {
+    let length = serde_json::to_vec(document).map_or(0, |json| json.len());
+    let message = if length > DOCUMENT_MAX {
+        format!("the document is too long: {length} bytes as JSON; at most {DOCUMENT_MAX}")
+    } else if document.has_secret(Secret::is_sealed) {
+        // Else a caller could have a secret that they cannot read sent to an address of their own.
+        "a `sealed` secret cannot be applied; give the secret itself as { value: SECRET }".to_owned()
+    } else {
+        return Ok(());
+    };
+    Err(SpecProblem { path: String::new(), message })
 }
 
 fn whole(name: &Arc<str>, piece: &Piece<'_>, message: &str) -> Mistake {

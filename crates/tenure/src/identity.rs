@@ -84,6 +84,11 @@ impl Identity {
         self.open
     }
 
+    /// For each secret, the key that wraps the keys of sealed secrets.
+    pub fn sealing_keys(&self) -> Vec<[u8; 32]> {
+        self.now().secrets.iter().filter_map(|secret| authority::derive(secret, "sealing").ok()).collect()
+    }
+
     /// What counts now.
     pub fn now(&self) -> Arc<DerivedKeys> {
         Arc::clone(&self.now.read().unwrap_or_else(PoisonError::into_inner))

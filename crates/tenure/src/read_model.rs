@@ -9,12 +9,13 @@ use std::{
 };
 
 use tenure_core::{
+    catalog::{Activity, CatalogStatus},
     cluster_state::{ClusterState, Fact, Stored},
     flow::{
         FlowCondition, Health, Reason, State,
         state::{Facts, observed},
     },
-    id::{FlowId, NodeName, Revision},
+    id::{CatalogName, FlowId, NodeName, Revision},
     mirror::{Mirror, WatchEvent},
     moment::Moment,
     record::{Assignment, Flow, Node, StopRecord},
@@ -51,6 +52,7 @@ pub struct ClusterSnapshot {
     healths: HashMap<FlowId, Health>,
     changes: Changes,
     dead: BTreeMap<NodeName, DeadNode>,
+    catalogs: BTreeMap<CatalogName, (CatalogStatus, Moment)>,
 }
 
 /// A node whose session ended without its saying that it leaves.
@@ -72,6 +74,8 @@ pub struct ObservedFlow<'a> {
     pub assignment: Option<&'a Assignment>,
     /// The node that has it, while that node's session lives.
     pub holder: Option<&'a Node>,
+    /// The catalog that it belongs to.
+    pub catalog: Option<&'a CatalogName>,
     /// What its holder said last.
     pub status: Option<&'a FlowStatus>,
     /// What people are told.
@@ -133,6 +137,23 @@ impl ReadModel {
         }
     }
 
+    /// Takes in what the reader of a catalog says, unless a later reader has spoken.
+    pub fn catalog_reported(&self, now: Moment, mut status: CatalogStatus) {
+        let snapshot = &mut *self.write();
+        if let Some((known, heard)) = snapshot.catalog_status(&status.catalog) {
+            if known.office > status.office {
+                return;
+            }
+            // A new reader knows nothing of earlier reads, and people alert on their age.
+            if status.read_age_ms.is_none() {
+                status.read_age_ms = known.read_age_ms.map(|age| age + now.since(heard).as_millis() as u64);
+                status.rows = known.rows;
+            }
+        }
+        snapshot.catalogs.retain(|name, _| snapshot.mirror.latest().catalogs.contains_key(name));
+        snapshot.catalogs.insert(status.catalog.clone(), (status, now));
+    }
+
     /// Says what the planner could not place, and why.
     pub fn set_unplaced(&self, unplaced: BTreeMap<FlowId, Reason>) {
         let snapshot = &mut *self.write();
@@ -185,6 +206,26 @@ impl ClusterSnapshot {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         let flows = self.records().flows.range::<FlowId, _>((from, Bound::Unbounded));
         flows.map(move |(id, record)| self.observe(now, id, record))
+    }
+
+    /// What the reader of that catalog said last, and when.
+    pub fn catalog_status(&self, name: &CatalogName) -> Option<(&CatalogStatus, Moment)> {
+        let (status, heard) = self.catalogs.get(name)?;
+        (status.generation >= self.records().catalogs.get(name)?.created).then_some((status, *heard))
+    }
+
+    /// The catalog that a flow belongs to. The record may be later than this snapshot, and so may its catalog.
+    pub fn owner_of<'f>(&self, flow: &'f Flow) -> Option<&'f CatalogName> {
+        let later = flow.owner.as_ref().filter(|owner| owner.created > self.revision());
+        self.records().owner_of(flow).or(later).map(|owner| &owner.catalog)
+    }
+
+    /// What a change of that flow would interrupt.
+    pub fn activity(&self, now: Moment, id: &FlowId) -> Activity {
+        let Some(flow) = self.flow(now, id) else { return Activity::Idle };
+        let has_order = flow.held().is_some_and(|held| held.generation >= flow.record.modified);
+        let lasted = flow.holder_status().filter(|_| has_order).map(|status| now.since(status.since));
+        Activity::of(flow.record.value.desired, flow.condition, flow.reason.as_ref(), lasted.unwrap_or_default())
     }
 
     /// Which flows have changed, and when.
@@ -269,7 +310,8 @@ impl ClusterSnapshot {
         // Nothing tells that a holder fell silent: its last report says since when.
         let silent_for = || status.filter(|_| condition.is_down()).map(|status| now.since(status.heard));
         let down_for = self.healths.get(id).and_then(|health| health.down_for(now)).or_else(silent_for);
-        ObservedFlow { id, record, assignment, holder, status, state, reason, condition, down_for }
+        let catalog = self.owner_of(&record.value);
+        ObservedFlow { id, record, assignment, holder, catalog, status, state, reason, condition, down_for }
     }
 }
 

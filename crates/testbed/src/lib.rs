@@ -6,6 +6,7 @@
 pub mod browser;
 pub mod dynamodb;
 mod installed;
+pub mod mongodb;
 pub mod network;
 pub mod pooler;
 pub mod port;

@@ -61,6 +61,16 @@ pub const AT_THE_END: &[(&str, &str)] = &[
     ("suspicions_end", "After peace nobody who lives is suspected."),
     ("reasons_are_given", "At any time a flow that is to run and does not has a reason that people are told."),
     ("nothing_panics", "Nothing panics, whether or not somebody catches it."),
+    (
+        "removals_are_allowed",
+        "A catalog removes a flow only after three reads and its time, within its share or approved.",
+    ),
+    ("bad_rows_touch_themselves", "No flow is made of a bad row, or of a read with too many of them."),
+    ("people_are_heeded", "A catalog keeps what people said of a flow, and neither takes the other's flows."),
+    ("rows_run", "Once the source tells the truth, exactly the rows run, as they stand there."),
+    ("changes_go_in_waves", "A wrong port in every row reaches four flows, whoever reads."),
+    ("at_rest_nothing_is_written", "Rows that stay as they are cause no commit."),
+    ("secrets_stay_sealed", "No record holds a secret in clear."),
 ];
 
 /// One sentence.

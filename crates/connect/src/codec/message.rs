@@ -18,9 +18,9 @@ pub(super) struct Message {
 
 impl Message {
     /// None where a message is one record.
-    pub(super) fn new(codec: &spec::Ndjson, columns: &[Box<str>]) -> Option<Message> {
+    pub(super) fn new(codec: &spec::Ndjson, columns: &[Option<Box<str>>]) -> Option<Message> {
         let mut places = Places::of(codec.each.as_ref()?, Wants::Position);
-        let shared = columns.iter().enumerate().filter_map(|(column, place)| Some((column, around(place)?)));
+        let shared = columns.iter().enumerate().filter_map(|(column, place)| Some((column, around(place.as_ref()?)?)));
         let mut width = 0;
         for (column, pointer) in shared {
             places.add_column(pointer, column);

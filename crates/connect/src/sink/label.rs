@@ -2,10 +2,7 @@
 
 use std::fmt;
 
-use tenure_core::flow::{
-    Reason,
-    spec::{Secret, Sink},
-};
+use tenure_core::flow::{Reason, spec::Sink};
 
 /// Names a sink for people, from the document alone: its file or its table, and where the address
 /// comes from. Never a secret's value. Once a sink is open, its reasons name the address itself.
@@ -25,7 +22,7 @@ impl fmt::Display for SinkLabel<'_> {
             Sink::Stdout(_) => f.write_str("standard output"),
             Sink::Sqlite(sqlite) => write!(f, "sqlite {} table {}", sqlite.path, sqlite.table),
             Sink::Postgres(postgres) => {
-                let (Secret::Env(from) | Secret::File(from)) = &postgres.url;
+                let from = postgres.url.origin();
                 write!(f, "postgres table {} (url: {from})", postgres.table)
             }
         }

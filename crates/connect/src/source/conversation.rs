@@ -11,7 +11,7 @@ use std::{
 use tenure_core::flow::{
     Reason,
     reason::Code,
-    spec::{Codec, Document, Hello, LINE_MAX_DEFAULT, Step, Talk, fill, fill_answer, fill_message},
+    spec::{Codec, Document, Hello, LINE_MAX_DEFAULT, MessageKind, Step, Talk, fill_message},
 };
 use tokio::time::{Instant, Sleep, sleep, timeout_at};
 
@@ -41,9 +41,15 @@ pub(super) struct Names {
     /// What the position's number belongs to, where the feed has that.
     pub(super) session: Option<String>,
     pub(super) params: BTreeMap<String, String>,
+    /// The parameters that may come from a catalog's row.
+    pub(super) opaque: Vec<String>,
 }
 
 impl Names {
+    fn is_opaque(&self, name: &str) -> bool {
+        self.opaque.iter().any(|opaque| opaque == name)
+    }
+
     pub(super) fn value(&self, name: &str) -> Option<String> {
         let known = || self.params.get(name).or_else(|| self.session.as_ref().filter(|_| name == "session")).cloned();
         if name == "position" { Some(self.position.clone()) } else { known() }
@@ -78,10 +84,12 @@ impl Script {
     /// `ending` follows each message but a plain `hello`, unless it is there already.
     pub(super) fn of(document: &Document, names: Names, ending: &'static str, until: Instant) -> Script {
         let Talk { hello, keepalive, answers } = document.source.talk();
-        let message = |template: &String| ended(fill_message(template, |name| names.value(name)), ending);
+        let fill =
+            |template: &str, kind| fill_message(template, kind, |name| names.value(name), |name| names.is_opaque(name));
+        let message = |template: &String| ended(fill(template, MessageKind::Step), ending);
         let steps = match hello {
             None => Vec::new(),
-            Some(Hello::Text(text)) => vec![Turn::Say(fill(text, |name| names.value(name)))],
+            Some(Hello::Text(text)) => vec![Turn::Say(fill(text, MessageKind::Hello))],
             Some(Hello::Steps(steps)) => {
                 let turn = |step: &Step| match step {
                     Step::Send(template) => Turn::Say(message(template)),
@@ -275,7 +283,9 @@ fn answer(replies: &mut [Reply], message: &[u8], names: &Names) -> Option<Answer
     replies.iter_mut().find_map(|Reply { to, template }| {
         let question = to.find(message)?;
         let value = |name: &str| if name.starts_with('/') { found(question.text, name) } else { names.value(name) };
-        let text = template.as_ref().map(|template| fill_answer(template, value));
+        let text = template
+            .as_ref()
+            .map(|template| fill_message(template, MessageKind::Answer, value, |name| names.is_opaque(name)));
         Some(Answer { text, is_alone: question.is_alone })
     })
 }

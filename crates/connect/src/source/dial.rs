@@ -1,6 +1,9 @@
 //! A TCP connection that notices when its other end is gone.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
 
 use rustix::net::sockopt;
 use tenure_core::flow::{Reason, reason::Code};
@@ -21,10 +24,19 @@ const HEAD_START: Duration = Duration::from_millis(250);
 
 /// Connects to `host:port`, at whichever of its addresses answers.
 pub(super) async fn dial(address: &str) -> Result<TcpStream, Reason> {
+    dial_where(address, |_| true).await
+}
+
+/// The same, at those of its addresses that are allowed.
+pub(crate) async fn dial_where(address: &str, is_allowed: impl Fn(IpAddr) -> bool) -> Result<TcpStream, Reason> {
     let unreachable = |error: &dyn std::fmt::Display| {
         Reason::new(Code::SourceUnreachable, format!("cannot connect to {address}: {error}"))
     };
     let addresses = names::addresses(address).await.map_err(|error| unreachable(&error))?;
+    let (addresses, refused): (Vec<_>, Vec<_>) = addresses.into_iter().partition(|it| is_allowed(it.ip()));
+    if addresses.is_empty() && !refused.is_empty() {
+        return Err(unreachable(&"it is outside of the networks that may be called"));
+    }
     let stream = any_of(addresses).await.map_err(|refusals| match refusals.into_iter().next() {
         Some(Refusal::NoRoom(reason)) => reason,
         Some(Refusal::Failed(error)) => unreachable(&error),

@@ -53,6 +53,21 @@ impl ExecList {
         self.0.keys().map(String::as_str)
     }
 
+    /// Runs a listed command to its end, and gives what it has printed: at most so many bytes, and only if it ended well.
+    pub(crate) async fn output(&self, name: &str, most: usize) -> Result<Vec<u8>, Reason> {
+        let child = spawner::spawn(name, self.command(name)?).await?;
+        let (mut running, mut printed) = (Box::new(Running::new(child, name.into(), Secrets::default())), Vec::new());
+        drop(running.stdin.take());
+        while std::future::poll_fn(|cx| running.poll_next(cx, &mut |chunk| printed.extend(chunk.bytes))).await {
+            if printed.len() > most {
+                let detail = format!("the command {name:?} prints more than {} MiB", most >> 20);
+                return Err(Reason::new(Code::SourceFailed, detail));
+            }
+        }
+        let end = running.ended().await;
+        if end.code == Code::SourceClosed { Ok(printed) } else { Err(end) }
+    }
+
     fn command(&self, name: &str) -> Result<Command, Reason> {
         let Some((program, arguments)) = self.0.get(name).and_then(|argv| argv.split_first()) else {
             let listed: Vec<&str> = self.names().collect();

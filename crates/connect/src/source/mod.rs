@@ -13,7 +13,7 @@ use crate::record::Position;
 
 mod bytes;
 mod conversation;
-mod dial;
+pub(crate) mod dial;
 mod read_ahead;
 pub mod exec;
 mod handshake;
@@ -22,7 +22,7 @@ pub mod opener;
 mod secrets;
 mod spawner;
 mod tcp;
-mod tls;
+pub(crate) mod tls;
 mod upstreams;
 mod websocket;
 

@@ -7,7 +7,7 @@ use tenure_core::{
     flow::{
         Reason, Spec,
         reason::Code,
-        spec::{self, Document, Text},
+        spec::{self, Document, Secret, Text},
     },
     upstream::Limit,
 };
@@ -23,7 +23,7 @@ use super::{
     upstreams::Upstreams,
     websocket::{self, Invitation},
 };
-use crate::{codec::in_session, descriptors, percent, record::Position};
+use crate::{codec::in_session, descriptors, record::Position};
 
 /// The sources of this build.
 #[derive(Clone)]
@@ -74,12 +74,10 @@ impl Opener for Sources {
 
     fn hurdle(&self, document: &Document) -> Option<Reason> {
         let spec::Source { tcp, websocket, exec: _, readers: _ } = &document.source;
-        let plain = |name: &str| match document.params.get(name) {
-            Some(Text::Plain(text)) => Some(text.clone()),
-            Some(Text::Secret(_)) | None => None,
-        };
+        let plain = |name: &str| document.params.get(name)?.plain().map(str::to_owned);
         let address = tcp.as_ref().map(|tcp| tcp.address.clone());
-        let address = address.or_else(|| websocket::address(&websocket::uri(websocket.as_ref()?, plain).ok()?));
+        let address =
+            address.or_else(|| websocket::address(&websocket::uri(document, websocket.as_ref()?, plain).ok()?));
         self.upstreams.hurdle(&address?, &document.id)
     }
 }
@@ -100,12 +98,7 @@ impl Sources {
             return self.in_time(tcp::open(tcp, script(names, "\n"), self.trust.clone(), call)).await;
         }
         if let Some(ws) = websocket {
-            // A plain parameter may be a part of the URL itself, with all that belongs there.
-            let in_url = |name: &str| {
-                let is_text = matches!(name, "position" | "session") || secrets.has(name);
-                names.value(name).map(|value| if is_text { percent::component(&value) } else { value })
-            };
-            let invitation = Invitation::new(document, ws, (&names, secrets), in_url)?;
+            let invitation = Invitation::new(document, ws, &names, secrets)?;
             let call = self.upstreams.call(&invitation.address, &document.id).await;
             return self.in_time(websocket::open(invitation, script(names, ""), self.trust.clone(), call)).await;
         }
@@ -134,5 +127,9 @@ fn names(document: &Document, secrets: &Secrets, position: Option<Position>) -> 
         (session, position) = (Some(within), number);
     }
     let params = document.params.iter().map(|(name, text)| (name.clone(), secrets.text(text))).collect();
-    Names { position, session, params }
+    let opaque = document
+        .params
+        .iter()
+        .filter(|(_, text)| matches!(text, Text::Literal { .. } | Text::Secret(Secret::Value(_))));
+    Names { position, session, params, opaque: opaque.map(|(name, _)| name.clone()).collect() }
 }

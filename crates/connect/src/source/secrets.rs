@@ -15,7 +15,7 @@ use super::{Chunk, Source};
 use crate::{percent, secret};
 
 /// Their values, as they were when the source was opened.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(super) struct Secrets(Arc<[Known]>);
 
 struct Known {
@@ -35,7 +35,7 @@ impl Secrets {
             .chain(headers)
             .filter_map(|(name, text)| match text {
                 Text::Secret(place) => Some((name.clone(), place.clone())),
-                Text::Plain(_) => None,
+                Text::Plain(_) | Text::Literal { .. } => None,
             })
             .collect();
         let has_files = places.iter().any(|(_, place)| matches!(place, Secret::File(_)));
@@ -50,15 +50,10 @@ impl Secrets {
         tokio::task::spawn_blocking(read).await.unwrap_or_else(gone)
     }
 
-    /// True if one has this name.
-    pub(super) fn has(&self, name: &str) -> bool {
-        self.0.iter().any(|known| known.name == name)
-    }
-
     /// The text with its secret filled in.
     pub(super) fn text(&self, text: &Text) -> String {
         match text {
-            Text::Plain(text) => text.clone(),
+            Text::Plain(text) | Text::Literal { text } => text.clone(),
             Text::Secret(place) => {
                 let known = self.0.iter().find(|known| known.place == *place);
                 known.map_or_else(String::new, |known| known.value.clone())
@@ -75,7 +70,8 @@ impl Secrets {
     pub(super) fn hidden(&self, mut text: String) -> String {
         // Shorter ones are no secrets, and stand in other words.
         for Known { name, value, .. } in self.0.iter().filter(|known| known.value.len() >= 4) {
-            for value in [&percent::component(value), value] {
+            let in_json = serde_json::Value::from(value.as_str()).to_string();
+            for value in [&percent::component(value), &in_json[1..in_json.len() - 1], value] {
                 text = text.replace(value, &format!("{{{name}}}"));
             }
         }

@@ -21,19 +21,19 @@ use crate::{
 
 /// The files that a source names.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
-pub(super) struct Files {
+pub(crate) struct Files {
     /// Further authorities, or the server's own certificate.
-    pub(super) ca: Option<String>,
+    pub(crate) ca: Option<String>,
     /// This client's certificate.
-    pub(super) certificate: Option<String>,
+    pub(crate) certificate: Option<String>,
     /// The key to it, if it is in another file.
-    pub(super) key: Option<String>,
+    pub(crate) key: Option<String>,
 }
 
 /// TLS settings by their files. Shared by all connections that use the same: a set of roots is far larger than a
 /// connection.
 #[derive(Clone, Default)]
-pub(super) struct Trust(Arc<Mutex<All>>);
+pub(crate) struct Trust(Arc<Mutex<All>>);
 
 type All = HashMap<Files, Arc<Mutex<Option<Known>>>>;
 
@@ -45,7 +45,7 @@ struct Known {
 
 impl Trust {
     /// Encrypts a connection to `address`, which is `host:port`, and checks who answers there.
-    pub(super) async fn encrypt(
+    pub(crate) async fn encrypt(
         &self,
         files: Files,
         address: &str,

@@ -13,7 +13,7 @@ use tenure_core::{
     flow::{
         Reason,
         reason::Code,
-        spec::{Document, Text, WebSocket, fill},
+        spec::{Document, Text, WebSocket, fill, leading},
     },
     id::FlowId,
 };
@@ -61,21 +61,23 @@ pub(super) struct Invitation {
 }
 
 impl Invitation {
-    /// `in_url` gives the values for the URL, where they must be nothing but text.
     pub(super) fn new(
         document: &Document,
         ws: &WebSocket,
-        (names, secrets): (&Names, &Secrets),
-        in_url: impl Fn(&str) -> Option<String>,
+        names: &Names,
+        secrets: &Secrets,
     ) -> Result<Invitation, Reason> {
         let failed =
             |detail: &dyn std::fmt::Display| Reason::new(Code::SourceFailed, format!("the WebSocket's url: {detail}"));
-        let uri = uri(ws, in_url).map_err(|error| failed(&error))?;
+        let uri = uri(document, ws, |name| names.value(name)).map_err(|error| failed(&error))?;
+        if !matches!(uri.scheme_str(), Some("ws" | "wss")) {
+            return Err(failed(&"it must start with ws:// or wss://"));
+        }
         let address = address(&uri).ok_or_else(|| failed(&"it names no host"))?;
         let header = |(name, value): (&String, &Text)| {
             let value = match value {
                 Text::Plain(template) => fill(template, |name| names.value(name)),
-                Text::Secret(_) => secrets.text(value),
+                Text::Literal { .. } | Text::Secret(_) => secrets.text(value),
             };
             match value.contains(['\r', '\n', '\0']) {
                 true => Err(Reason::new(Code::SourceFailed, format!("the header {name} would hold a line break"))),
@@ -112,9 +114,21 @@ pub(super) async fn open(
     }
 }
 
-/// The URL with its names filled in.
-pub(super) fn uri(ws: &WebSocket, value: impl Fn(&str) -> Option<String>) -> Result<Uri, InvalidUri> {
-    encoded(&fill(&ws.url, value)).parse()
+/// The URL with its names filled in. A plain parameter may be a part of the URL itself, with all that belongs there, and so
+/// is whatever begins it. Anything else is nothing but text.
+pub(super) fn uri(
+    document: &Document,
+    ws: &WebSocket,
+    value: impl Fn(&str) -> Option<String>,
+) -> Result<Uri, InvalidUri> {
+    let within = |name: &str| {
+        let is_part =
+            !matches!(name, "position" | "session") && matches!(document.params.get(name), Some(Text::Plain(_)));
+        value(name).map(|value| if is_part { value } else { percent::component(&value) })
+    };
+    let begun = leading(&ws.url).and_then(|(name, rest)| Some((value(name)?, rest)));
+    let (beginning, rest) = begun.unwrap_or((String::new(), &ws.url));
+    encoded(&(beginning + &fill(rest, within))).parse()
 }
 
 /// `host:port` of a URL.

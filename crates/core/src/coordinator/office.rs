@@ -17,7 +17,7 @@ pub struct Office {
 
 impl Office {
     /// The office, if that record says that this life of this node holds it.
-    pub(super) fn won(record: &Stored<CoordinatorRecord>, me: &NodeName, session: SessionId) -> Option<Office> {
+    pub(crate) fn won(record: &Stored<CoordinatorRecord>, me: &NodeName, session: SessionId) -> Option<Office> {
         let ours = record.value.node == *me && record.value.session == session;
         ours.then_some(Office { created: record.created, session })
     }

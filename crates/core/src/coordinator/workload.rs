@@ -167,7 +167,7 @@ impl Workload {
                 (RecordChange::Assign { .. } | RecordChange::Forget, _) | (RecordChange::Judge { .. }, None) => false,
             }),
             Fact::Flow(id, now) => self.expects(id, |change| *change == RecordChange::Forget && now.is_none()),
-            Fact::Office(_) => true,
+            Fact::Office(_) | Fact::Catalog(..) | Fact::Sync(..) | Fact::Sealing(_) => true,
             Fact::Node(..) | Fact::Cordon(..) | Fact::Cluster(_) => false,
         };
         self.dirty |= !expected;

@@ -9,8 +9,9 @@ use std::{fmt, sync::Arc, time::Duration};
 use futures_util::future::BoxFuture;
 use prometheus_client::registry::Registry;
 use tenure_core::{
-    flow::{Reason, Spec},
-    id::{FlowId, NodeName, Revision},
+    catalog::{CatalogDocument, ListDigest, Survey},
+    flow::{Document, Reason, Spec},
+    id::{CatalogName, FlowId, NodeName, Revision},
     moment::Moment,
     record::Cordon,
     release::Unread,
@@ -59,6 +60,55 @@ pub trait Backend: Send + Sync + 'static {
 
     /// The node's own counters.
     fn registry(&self) -> &Registry;
+
+    /// What has to do with the cluster's keys; a backend without any refuses.
+    fn catalogs(&self) -> Result<&dyn CatalogBackend, Refusal> {
+        Err(Refusal::NotNow("this server keeps no catalogs".to_owned()))
+    }
+}
+
+/// What the API needs of a server for catalogs and sealed secrets.
+pub trait CatalogBackend: Send + Sync {
+    /// Creates or replaces a catalog. Returns the revision of its record.
+    fn apply_catalog(&self, document: CatalogDocument) -> BoxFuture<'_, Result<(ApplyEffect, Revision), Refusal>>;
+
+    /// Reads a catalog's list here, changing nothing.
+    fn check_catalog(&self, document: CatalogDocument) -> BoxFuture<'_, Result<CatalogPreview, Refusal>>;
+
+    /// Says something about a catalog that is there. Returns the revision.
+    fn change_catalog(&self, name: CatalogName, change: CatalogChange) -> BoxFuture<'_, Result<Revision, Refusal>>;
+
+    /// Seals these flows as an apply would, so that a dry run can compare them. Without the keys they stay as they are.
+    fn seal_for_comparing<'a>(&'a self, specs: &'a mut [Spec]) -> BoxFuture<'a, ()>;
+
+    /// Makes a new key, and seals every record with it. Returns how many there were. With `force`, keys that no secret
+    /// of this node opens are given up.
+    fn rekey(&self, force: bool) -> BoxFuture<'_, Result<usize, Refusal>>;
+}
+
+/// What people say about a catalog.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum CatalogChange {
+    /// Read the list now.
+    Read,
+    /// Go on with what is held, if it is exactly this.
+    Approve(ListDigest),
+    /// Remove it.
+    Remove {
+        /// Else they stay, as nobody's.
+        with_flows: bool,
+    },
+}
+
+/// What applying a catalog would do.
+#[derive(Debug)]
+pub struct CatalogPreview {
+    /// To its record.
+    pub effect: ApplyEffect,
+    /// To flows.
+    pub survey: Survey,
+    /// The first flows, without their secrets.
+    pub samples: Vec<Document>,
 }
 
 /// A change to what is wanted of a flow.
@@ -129,7 +179,7 @@ impl ApplyEffect {
 pub enum Refusal {
     /// There is no such flow, node or member. Nothing was changed.
     NotFound {
-        /// `flow`, `node` or `member`.
+        /// `flow`, `node`, `member` or `catalog`.
         what: &'static str,
         /// Its name.
         name: String,
@@ -143,6 +193,10 @@ pub enum Refusal {
     Raced,
     /// A live node cannot read the document. Nothing was changed.
     OlderNode(Unread),
+    /// The flow belongs to that catalog. Nothing was changed.
+    Owned(CatalogName),
+    /// The source of a catalog gave no whole list. Nothing was changed.
+    Unreadable(String),
     /// The flow's or cluster's state does not allow it. Nothing was changed.
     NotNow(String),
     /// It can never be right. Nothing was changed.
@@ -161,6 +215,8 @@ impl fmt::Display for Refusal {
             Refusal::Stale { now } => write!(f, "the record is at revision {}, which the call rules out", now.0),
             Refusal::Raced => f.write_str("something else changed the record at the same moment"),
             Refusal::OlderNode(unread) => write!(f, "{unread}"),
+            Refusal::Owned(catalog) => write!(f, "it belongs to the catalog {catalog}; change or remove its row there"),
+            Refusal::Unreadable(why) => write!(f, "the list cannot be read: {why}"),
             Refusal::NotNow(why) | Refusal::Invalid(why) => f.write_str(why),
             Refusal::Unavailable(why) => write!(f, "the cluster takes no writes now: {why}"),
             Refusal::Unknown(why) => write!(f, "the answer of the store was lost: {why}"),

@@ -38,7 +38,7 @@ const LINE_MAX: usize = 2 * DOCUMENT_MAX;
 pub(super) struct ApplyQuery {
     /// Say what would be done, and change nothing.
     #[serde(default)]
-    dry_run: bool,
+    pub(super) dry_run: bool,
 }
 
 /// Applies many flows: a JSON array, or NDJSON (`application/x-ndjson`), up to 64 MiB. One flow
@@ -168,11 +168,14 @@ impl<'a> Work<'a> {
     }
 
     async fn flush(&mut self) {
-        let chunk = std::mem::take(&mut self.chunk);
+        let mut chunk = std::mem::take(&mut self.chunk);
         if chunk.is_empty() {
             return;
         }
         if self.dry_run {
+            if let Ok(backend) = self.app.backend.catalogs() {
+                backend.seal_for_comparing(&mut chunk).await;
+            }
             let snapshot = self.app.backend.read_model().snapshot();
             chunk.iter().for_each(|spec| self.done.add(forecast(&snapshot, spec)));
             return;

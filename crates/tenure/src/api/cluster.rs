@@ -1,13 +1,15 @@
 //! The cluster as a whole, and what the planner would do.
 
-use axum::{Json, extract::State};
+use axum::{Json, body::Body, extract::State};
+use serde::Deserialize;
+use utoipa::ToSchema;
 
 use super::{
     Shared,
     backend::Refusal,
     problem::{Problem, ProblemView},
-    request::{Path, node_name},
-    views::{ClusterView, MemberGoneView, PlanView},
+    request::{self, Path, node_name},
+    views::{ClusterView, MemberGoneView, PlanView, RekeyView},
 };
 
 /// The engine, its members, who has the office, the revision, the health.
@@ -36,6 +38,24 @@ pub(super) async fn remove(
     }
     app.backend.remove_member(name.clone()).await?;
     Ok(Json(MemberGoneView { name: name.to_string() }))
+}
+
+/// How keys are renewed.
+#[derive(Default, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct RekeyOptions {
+    /// Give up keys that no secret of this server opens. What they have sealed has to be applied again.
+    force: bool,
+}
+
+/// Seals all secrets under a new key, which only the present `TENURE_SECRET` opens. No flow restarts.
+#[utoipa::path(post, path = "/v1/cluster/rekey", tag = "cluster", operation_id = "rekey", request_body = Option<RekeyOptions>,
+    responses((status = 200, body = RekeyView), (status = 409, body = ProblemView), (status = 503, body = ProblemView)))]
+pub(super) async fn rekey(State(app): State<Shared>, body: Body) -> Result<Json<RekeyView>, Problem> {
+    let RekeyOptions { force } = request::options(body).await?;
+    let partly =
+        |refusal| Problem::from(refusal).changed("some records may be sealed anew; calling again does no harm");
+    Ok(Json(RekeyView { records: app.backend.catalogs()?.rekey(force).await.map_err(partly)? }))
 }
 
 /// What the planner would do now, with reasons, changing nothing.

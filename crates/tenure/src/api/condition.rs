@@ -28,6 +28,11 @@ impl IfMatch {
         })
     }
 
+    /// Only if the record is at that revision.
+    pub fn revision(at: Revision) -> IfMatch {
+        IfMatch { any_of: Some(Tags::These(vec![at])), none_of: None }
+    }
+
     /// True if a record at this revision may be changed.
     pub fn allows(&self, now: Revision) -> bool {
         self.any_of.as_ref().is_none_or(|tags| tags.include(now))

@@ -215,8 +215,10 @@ pub(super) fn forecast(snapshot: &ClusterSnapshot, spec: &Spec) -> OutcomeView {
         Some(flow) => (ApplyEffect::Updated, flow.modified),
         None => (ApplyEffect::Created, snapshot.revision()),
     };
-    let result = match unread(spec.document(), snapshot.records().versions()) {
-        Some(unread) if effect != ApplyEffect::Unchanged => Err(Refusal::OlderNode(unread)),
+    let owner = snapshot.records().flows.get(&spec.id).and_then(|flow| snapshot.owner_of(&flow.value));
+    let result = match (owner, unread(spec.document(), snapshot.records().versions())) {
+        (Some(catalog), _) => Err(Refusal::Owned(catalog.clone())),
+        (None, Some(unread)) if effect != ApplyEffect::Unchanged => Err(Refusal::OlderNode(unread)),
         _ => Ok((effect, at)),
     };
     ApplyOutcome { flow: spec.id.clone(), result }.into()

@@ -1,6 +1,6 @@
 //! Alive, ready, and numbers.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::atomic::AtomicU64};
 
 use axum::{
     Json,
@@ -21,6 +21,7 @@ use super::{
     Shared,
     exposition::exposition,
     problem::{Problem, ProblemView},
+    views::CatalogLine,
 };
 
 /// How many calls were answered, and how.
@@ -76,6 +77,7 @@ pub(super) async fn metrics(State(app): State<Shared>, headers: HeaderMap) -> Re
     let mut own = Registry::with_prefix("tenure");
     own.register("api_calls", "Calls answered", app.calls.0.clone());
     cluster_state(&app, &mut own);
+    catalogs(&app, &mut own);
     exposition(&headers, &[app.backend.registry(), &own])
 }
 
@@ -101,4 +103,24 @@ fn cluster_state(app: &Shared, registry: &mut Registry) {
     registry.register("cluster_revision", "Revision of this node's picture", single(snapshot.revision().0 as i64));
     let coordinator = snapshot.records().has_office(app.backend.me());
     registry.register("coordinator", "1 if this node has the office", single(i64::from(coordinator)));
+}
+
+/// What the reader of each catalog said last. Any server answers it alike.
+fn catalogs(app: &Shared, registry: &mut Registry) {
+    let lines = CatalogLine::all(&app.backend.read_model().snapshot(), app.backend.now());
+    let mut register = |name: &str, help: &str, value: fn(&CatalogLine) -> f64| {
+        let family = Family::<[(&str, String); 1], Gauge<f64, AtomicU64>>::default();
+        for line in &lines {
+            family.get_or_create(&[("catalog", line.name.clone())]).set(value(line));
+        }
+        registry.register(name, help, family);
+    };
+    register("catalog_read_age_seconds", "Age of the last read that counted; infinite before the first", |line| {
+        line.read_age_ms.map_or(f64::INFINITY, |age| age as f64 / 1000.0)
+    });
+    register("catalog_rows", "Rows of that read", |line| line.rows as f64);
+    register("catalog_bad_rows", "Rows of which no flow can be made", |line| line.bad_rows as f64);
+    register("catalog_held", "Removals and changes that wait for a person", |line| {
+        (line.held_removals + line.held_changes) as f64
+    });
 }

@@ -3,6 +3,7 @@
 
 mod access;
 mod bulk;
+mod catalogs;
 mod cluster;
 mod dashboard;
 pub mod condition;
@@ -142,6 +143,10 @@ fn documented() -> OpenApiRouter<Shared> {
         .routes(routes!(lifecycle::restart))
         .routes(routes!(lifecycle::move_to))
         .routes(routes!(flows::history))
+        .routes(routes!(catalogs::list))
+        .routes(routes!(catalogs::show, catalogs::put, catalogs::delete))
+        .routes(routes!(catalogs::read))
+        .routes(routes!(catalogs::approve))
         .routes(routes!(nodes::list))
         .routes(routes!(nodes::read))
         .routes(routes!(nodes::drain))
@@ -149,6 +154,7 @@ fn documented() -> OpenApiRouter<Shared> {
         .routes(routes!(nodes::uncordon))
         .routes(routes!(cluster::read))
         .routes(routes!(cluster::remove))
+        .routes(routes!(cluster::rekey))
         .routes(routes!(cluster::plan))
         .routes(routes!(locate::locate))
         .routes(routes!(stream::events))

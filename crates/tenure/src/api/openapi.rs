@@ -26,7 +26,10 @@ pub fn document() -> Value {
         changing.for_each(|(_, operation)| repeatable(operation));
     }
     if let Some(schemas) = document["components"]["schemas"].as_object_mut() {
-        embed_flow(schemas);
+        embed(schemas, "Flow", flow_schema());
+        embed(schemas, "Catalog", catalog_schema());
+        schemas
+            .insert("Flows".to_owned(), json!({ "type": "array", "items": { "$ref": "#/components/schemas/Flow" } }));
     }
     document
 }
@@ -51,6 +54,11 @@ pub fn flow_schema() -> Value {
     serde_json::to_value(schemars::schema_for!(tenure_core::flow::Document)).unwrap_or_default()
 }
 
+/// The JSON Schema of a catalog.
+pub fn catalog_schema() -> Value {
+    serde_json::to_value(schemars::schema_for!(tenure_core::catalog::CatalogDocument)).unwrap_or_default()
+}
+
 /// Points at the flow document's schema.
 pub(super) fn flow_ref() -> RefOr<Schema> {
     RefOr::Ref(Ref::new("#/components/schemas/Flow"))
@@ -64,30 +72,27 @@ pub(super) async fn answer() -> Response {
 }
 
 /// Moves the schema's own definitions among the document's.
-fn embed_flow(schemas: &mut Map<String, Value>) {
-    let mut flow = flow_schema();
-    let parts = flow.as_object_mut().and_then(|f| f.remove("$defs"));
-    if let Some(object) = flow.as_object_mut() {
+fn embed(schemas: &mut Map<String, Value>, kind: &str, mut schema: Value) {
+    repoint(&mut schema, kind);
+    let parts = schema.as_object_mut().and_then(|object| {
         object.remove("$schema");
+        object.remove("$defs")
+    });
+    for (name, part) in parts.as_ref().and_then(Value::as_object).cloned().unwrap_or_default() {
+        schemas.insert(format!("{kind}.{name}"), part);
     }
-    repoint(&mut flow);
-    for (name, mut part) in parts.as_ref().and_then(Value::as_object).cloned().unwrap_or_default() {
-        repoint(&mut part);
-        schemas.insert(format!("Flow.{name}"), part);
-    }
-    schemas.insert("Flow".to_owned(), flow);
-    schemas.insert("Flows".to_owned(), json!({ "type": "array", "items": { "$ref": "#/components/schemas/Flow" } }));
+    schemas.insert(kind.to_owned(), schema);
 }
 
-fn repoint(value: &mut Value) {
+fn repoint(value: &mut Value, kind: &str) {
     match value {
         Value::Object(map) => {
             if let Some(Value::String(target)) = map.get_mut("$ref") {
-                *target = target.replace("#/$defs/", "#/components/schemas/Flow.");
+                *target = target.replace("#/$defs/", &format!("#/components/schemas/{kind}."));
             }
-            map.values_mut().for_each(repoint);
+            map.values_mut().for_each(|inner| repoint(inner, kind));
         }
-        Value::Array(items) => items.iter_mut().for_each(repoint),
+        Value::Array(items) => items.iter_mut().for_each(|inner| repoint(inner, kind)),
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => (),
     }
 }

@@ -138,6 +138,7 @@ impl From<Refusal> for Problem {
                 let list = match what {
                     "node" => "tenure node ls",
                     "member" => "tenure cluster members",
+                    "catalog" => "tenure catalog ls",
                     _ => "tenure flow ls",
                 };
                 Problem::new(StatusCode::NOT_FOUND, &format!("{what}_not_found"), detail)
@@ -151,6 +152,9 @@ impl From<Refusal> for Problem {
             Refusal::Raced => Problem::new(StatusCode::CONFLICT, "raced", detail).hint("try again").retry_after(1),
             Refusal::OlderNode(unread) => Problem::new(StatusCode::CONFLICT, "older_node", detail)
                 .hint(format!("upgrade every node to release {} or later, or leave it out until then", unread.since)),
+            Refusal::Owned(_) => Problem::new(StatusCode::CONFLICT, "owned", detail)
+                .hint("`tenure flow suspend` stops it, whatever its row says"),
+            Refusal::Unreadable(_) => Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "list_unreadable", detail),
             Refusal::NotNow(_) => Problem::new(StatusCode::CONFLICT, "not_now", detail),
             Refusal::Invalid(_) => Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "invalid", detail),
             Refusal::Unavailable(_) => Problem::unavailable(detail),

@@ -10,6 +10,7 @@ use reqwest::{Method, header::CONTENT_TYPE};
 use serde::Serialize;
 
 use super::{
+    catalog,
     client::Client,
     failure::{Failure, Failures, error, note},
     format::Format,
@@ -48,7 +49,7 @@ pub(super) struct Apply {
     /// Files, directories, or - for standard input; may be given several times.
     #[arg(short = 'f', long = "file", required = true, num_args = 1.., value_name = "FILE|DIR|-")]
     files: Vec<String>,
-    /// Remove all flows of the cluster that the files do not name.
+    /// Remove all flows of the cluster that the files do not name, but for those of catalogs.
     #[arg(long)]
     prune: bool,
     /// Say what would be done, and change nothing.
@@ -63,6 +64,8 @@ struct Done {
     view: ApplyView,
     removed: Vec<String>,
     dry_run: bool,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    catalogs: Vec<catalog::Applied>,
 }
 
 impl Apply {
@@ -71,17 +74,23 @@ impl Apply {
         if !all.mistakes.is_empty() {
             return Err(Failure::Documents(all.mistakes));
         }
-        if all.found.is_empty() && self.prune {
+        let is_empty = all.found.is_empty() && all.catalogs.is_empty();
+        if is_empty && self.prune {
             return Err(Failure::Usage(
                 "there is no document here, so --prune would remove every flow; use `tenure flow rm`".to_owned(),
             ));
         }
-        if all.found.is_empty() {
+        if self.prune && all.catalogs.iter().any(|found| found.document.adopt) {
+            let why =
+                "--prune could remove flows before a catalog has adopted them; apply without it, then drop `adopt`";
+            return Err(Failure::Usage(why.to_owned()));
+        }
+        if is_empty {
             note(&format!("there is no flow document in {}", self.files.join(", ")));
         }
         let mut done = Done { dry_run: self.dry_run, ..Done::default() };
-        let sent = self.send(client, &all.found, &mut done).await;
-        let whole = sent.is_ok() && done.view.failed == 0;
+        let sent = self.send(client, &all, &mut done).await;
+        let whole = sent.is_ok() && done.view.failed == 0 && done.catalogs.iter().all(catalog::Applied::is_well);
         let removed = if whole && self.prune { self.remove(client, &all, &mut done).await } else { Ok(()) };
         // What was done is told, whatever came after it.
         tell(client.format, &done)?;
@@ -96,9 +105,9 @@ impl Apply {
         if whole { Ok(()) } else { Err(Failure::Said(1)) }
     }
 
-    async fn send(&self, client: &Client, found: &[Found], done: &mut Done) -> Result<(), Failure> {
-        let bar = bar(found.len(), "applied");
-        for chunk in found.chunks(CHUNK) {
+    async fn send(&self, client: &Client, all: &Gathered, done: &mut Done) -> Result<(), Failure> {
+        let bar = bar(all.found.len(), "applied");
+        for chunk in all.found.chunks(CHUNK) {
             let view: ApplyView = client.read(self.request(client, chunk)).await?;
             bar.inc(chunk.len() as u64);
             done.view.applied += view.applied;
@@ -107,6 +116,9 @@ impl Apply {
             done.view.outcomes.extend(view.outcomes);
         }
         bar.finish_and_clear();
+        for found in &all.catalogs {
+            done.catalogs.push(catalog::apply(client, &found.document, self.dry_run).await?);
+        }
         Ok(())
     }
 
@@ -125,7 +137,8 @@ impl Apply {
     async fn remove(&self, client: &Client, all: &Gathered, done: &mut Done) -> Result<(), Failure> {
         let kept: BTreeSet<&str> = all.found.iter().map(|f| f.spec.id.as_str()).collect();
         let (_, flows) = client.flows(&[]).await?;
-        let surplus: Vec<String> = flows.into_iter().map(|f| f.id).filter(|id| !kept.contains(id.as_str())).collect();
+        let unowned = flows.into_iter().filter(|flow| flow.catalog.is_none()).map(|flow| flow.id);
+        let surplus: Vec<String> = unowned.filter(|id| !kept.contains(id.as_str())).collect();
         for file in &all.passed_over {
             let there = perhaps_documents(file);
             let ids: BTreeSet<&str> = there.found.iter().map(|found| found.spec.id.as_str()).collect();
@@ -180,7 +193,11 @@ fn bar(length: usize, word: &'static str) -> ProgressBar {
 }
 
 fn tell(format: Format, done: &Done) -> Result<(), Failure> {
+    done.catalogs.iter().filter(|_| format != Format::Json).try_for_each(|applied| applied.tell(format))?;
     match format {
+        Format::Table if !done.catalogs.is_empty() && done.view.outcomes.is_empty() && done.removed.is_empty() => {
+            return Ok(());
+        }
         Format::Json => return show::json(format, done),
         Format::Ndjson => return show::list(format, done, &done.view.outcomes),
         Format::Table => (),

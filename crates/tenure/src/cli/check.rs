@@ -27,7 +27,7 @@ impl Check {
         if !all.mistakes.is_empty() {
             return Err(Failure::Documents(all.mistakes));
         }
-        match (all.found.len(), format) {
+        match (all.found.len() + all.catalogs.len(), format) {
             (0, _) => Err(Failure::no_document(&self.files)),
             (n, Format::Json | Format::Ndjson) => show::json(format, &json!({ "documents": n })),
             (n, Format::Table) => {

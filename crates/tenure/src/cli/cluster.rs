@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use clap::Subcommand;
+use serde_json::json;
 
 use super::{client::Client, failure::Failure, format::Format, show};
-use crate::api::views::{ClusterView, MemberGoneView, NodePage};
+use crate::api::views::{ClusterView, MemberGoneView, NodePage, RekeyView};
 
 /// What to look at or to do.
 #[derive(Subcommand)]
@@ -19,6 +20,12 @@ pub(super) enum Cluster {
         /// Its name.
         name: String,
     },
+    /// Seal all secrets under a new key, which former values of TENURE_SECRET do not open; no flow restarts.
+    Rekey {
+        /// Give up keys whose TENURE_SECRET is lost; what they have sealed has to be applied again.
+        #[arg(long)]
+        force: bool,
+    },
 }
 
 impl Cluster {
@@ -27,6 +34,7 @@ impl Cluster {
             Cluster::Status => status(client).await,
             Cluster::Members => members(client).await,
             Cluster::Remove { name } => remove(client, name).await,
+            Cluster::Rekey { force } => rekey(client, *force).await,
         }
     }
 }
@@ -37,6 +45,14 @@ async fn remove(client: &Client, name: &str) -> Result<(), Failure> {
         return show::json(client.format, &gone);
     }
     show::line(format!("{name} is no member any more; started again, it joins anew"))
+}
+
+async fn rekey(client: &Client, force: bool) -> Result<(), Failure> {
+    let done: RekeyView = client.post(&["v1", "cluster", "rekey"], Some(&json!({ "force": force }))).await?;
+    if client.format != Format::Table {
+        return show::json(client.format, &done);
+    }
+    show::line(format!("a new key has sealed {}", show::count(done.records, "record")))
 }
 
 async fn status(client: &Client) -> Result<(), Failure> {
@@ -65,6 +81,12 @@ async fn status(client: &Client) -> Result<(), Failure> {
         let took = Duration::from_micros(database.answers_in_us).as_secs_f64() * 1000.0;
         facts.push(("database", format!("{}, answers in {took:.1} ms", database.place)));
         facts.push(("servers", database.servers.join(" ")));
+    }
+    if cluster.keys_in_clear {
+        facts.push((
+            "secrets",
+            "sealed, but their keys lie in the store in clear; TENURE_SECRET protects them".to_owned(),
+        ));
     }
     if !cluster.complaints.is_empty() {
         facts.insert(1, ("", cluster.complaints.join("\n")));

@@ -237,6 +237,7 @@ async fn show_one(client: &Client, id: &str) -> Result<(), Failure> {
     if let Some(error) = &flow.last_error {
         facts.push(("last error", format!("{}: {}", error.code, error.detail)));
     }
+    facts.extend(flow.line.catalog.clone().map(|catalog| ("catalog", catalog)));
     facts.push(("document", serde_json::to_string_pretty(&flow.spec).unwrap_or_default()));
     show::facts(&facts)
 }

@@ -6,13 +6,18 @@ use clap::error::ErrorKind;
 use tenure_core::flow::reason;
 
 use super::*;
-use crate::{config::RawConfig, documents::Gathered, identity::secret::Secrets};
+use crate::{
+    config::RawConfig,
+    documents::{Gathered, Template},
+    identity::secret::Secrets,
+};
 
 /// What people read who run a fleet, from the root of the sources.
-const PAGES: [&str; 9] = [
+const PAGES: [&str; 10] = [
     "README.md",
     "docs/operating.md",
     "docs/flows.md",
+    "docs/catalog.md",
     "docs/failover.md",
     "docs/hosts.md",
     "docs/stores.md",
@@ -77,6 +82,24 @@ fn every_example_of_a_flow_is_one() {
     for example in all {
         let read = Gathered::from_text("docs/flows.md", &example);
         assert_eq!((read.found.len(), read.mistakes), (1, vec![]), "{example}");
+    }
+}
+
+#[test]
+fn every_example_of_a_catalog_makes_a_flow_of_a_row() {
+    let mut all = examples("docs/catalog.md", "yaml");
+    let first = all[0].clone();
+    let from = first.lines().find_map(|line| line.strip_prefix("from: ")).unwrap();
+    let page = read("docs/catalog.md");
+    let sources = page.lines().filter(|line| line.starts_with("| `{")).filter_map(|line| line.split('`').nth(1));
+    all.extend(sources.map(|source| first.replace(from, source)));
+    assert_eq!(all.len(), 8);
+    let row = r#"{"feed_id": 7, "host": "h", "url": "wss://h/", "api_key": "k", "enabled": true}"#;
+    for example in all {
+        let read = Gathered::from_text("docs/catalog.md", &example);
+        assert_eq!(read.mistakes, [], "{example}");
+        let flow = Template::new(&read.catalogs[0].document).unwrap().fill(1, serde_json::from_str(row).unwrap());
+        assert!(flow.unwrap().unwrap().id.as_str().ends_with(".7"));
     }
 }
 

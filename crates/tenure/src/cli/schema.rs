@@ -32,6 +32,8 @@ pub(super) struct Schema {
 enum Of {
     /// A flow document.
     Flow,
+    /// A catalog.
+    Catalog,
     /// The HTTP API (an OpenAPI document).
     Api,
     /// The table of a store in a database: what makes it, and which rights the servers need.
@@ -42,6 +44,7 @@ impl Schema {
     pub(super) fn run(&self) -> Result<(), Failure> {
         match self.of {
             Of::Flow => show::json(Format::Json, &openapi::flow_schema()),
+            Of::Catalog => show::json(Format::Json, &openapi::catalog_schema()),
             Of::Api => show::json(Format::Json, &openapi::document()),
             Of::Store => show::line(config::schema(self.database, self.table.as_deref()).trim_end()),
         }

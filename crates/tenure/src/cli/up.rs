@@ -54,7 +54,6 @@ pub(super) fn run(raw: RawConfig, format: Format) -> Result<ExitCode, Failure> {
     log(&config);
     config.warnings.iter().for_each(|warning| warn!("{warning}"));
     let in_json = config.log_format == LogFormat::Json;
-    let flows = flows.found.into_iter().map(|found| found.spec).collect();
     let ended = runtime::up::run(config, flows);
     if let (Err(fault), true) = (&ended, in_json) {
         stderr::say(Level::ERROR, fault);

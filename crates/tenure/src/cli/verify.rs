@@ -246,6 +246,7 @@ fn about(database: &Database) -> String {
         Database::Sqlite(path) => format!("sqlite {path}"),
         Database::Postgres(Secret::Env(name)) => format!("postgres (url: variable {name})"),
         Database::Postgres(Secret::File(path)) => format!("postgres (url: file {path})"),
+        Database::Postgres(Secret::Value(_) | Secret::Sealed(_)) => "postgres (url: in the document)".to_owned(),
     }
 }
 

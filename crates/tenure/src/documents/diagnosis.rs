@@ -99,7 +99,20 @@ const SHOWN_MAX: usize = 60;
 
 struct Reader<'t>(&'t Node);
 
+/// A truth as databases and spreadsheets write it.
+pub(super) fn truth(text: &str) -> Option<bool> {
+    match text.to_ascii_lowercase().as_str() {
+        "true" | "t" | "yes" | "y" | "1" => Some(true),
+        "false" | "f" | "no" | "n" | "0" => Some(false),
+        _ => None,
+    }
+}
+
 impl<'t> Reader<'t> {
+    fn untyped(&self) -> Option<&'t str> {
+        if let Value::Untyped(text) = &self.0.value { Some(text) } else { None }
+    }
+
     fn any<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Trouble> {
         match &self.0.value {
             Value::Null => visitor.visit_unit(),
@@ -107,7 +120,7 @@ impl<'t> Reader<'t> {
             Value::Int(value) => visitor.visit_i64(*value),
             Value::Uint(value) => visitor.visit_u64(*value),
             Value::Float(value) => visitor.visit_f64(*value),
-            Value::Text(value) => visitor.visit_str(value),
+            Value::Text(value) | Value::Untyped(value) => visitor.visit_str(value),
             Value::List(items) => visitor.visit_seq(Items(items.iter())),
             Value::Map(entries) => visitor.visit_map(Entries { entries: entries.iter(), value: None }),
         }
@@ -119,7 +132,7 @@ impl<'t> Reader<'t> {
         let known: &[&str] = if trouble.message.ends_with("untagged enum Position") {
             &["at", "order", "session"]
         } else if trouble.message.ends_with("untagged enum Column") {
-            &["at", "type"]
+            &["at", "type", "param"]
         } else {
             return trouble;
         };
@@ -132,13 +145,16 @@ impl<'t> Reader<'t> {
             let message = format!("unknown key `{}`; {}", key.name, in_words(&key.name, known));
             return Trouble { spot: Some(key.spot), message };
         }
-        let wrong = entries.iter().find(|(_, value)| !matches!(value.value, Value::Text(_)));
+        let wrong = entries.iter().find(|(_, value)| !matches!(value.value, Value::Text(_) | Value::Untyped(_)));
         match (wrong, entries.iter().find(|(key, _)| key.name == "order")) {
             (Some((key, value)), _) => {
                 Trouble { spot: Some(value.spot), message: format!("expected a string for `{}`", key.name) }
             }
             (None, Some((_, order))) if entries.iter().any(|(key, _)| key.name == "at") => {
                 Trouble { spot: Some(order.spot), message: "expected opaque or increasing".to_owned() }
+            }
+            (None, None) if entries.iter().any(|(key, _)| key.name == "param") => {
+                Trouble::new("give `at` or `param`, not both")
             }
             (None, _) => Trouble::new("the key `at` is missing"),
         }
@@ -151,6 +167,24 @@ impl<'de> Deserializer<'de> for Reader<'_> {
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Trouble> {
         let spot = self.0.spot;
         self.any(visitor).map_err(|trouble| trouble.at(spot))
+    }
+
+    fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Trouble> {
+        match self.untyped().and_then(truth) {
+            Some(truth) => visitor.visit_bool(truth),
+            None => self.deserialize_any(visitor),
+        }
+    }
+
+    fn deserialize_i64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Trouble> {
+        match self.untyped().and_then(|text| text.parse().ok()) {
+            Some(number) => visitor.visit_i64(number),
+            None => self.deserialize_any(visitor),
+        }
+    }
+
+    fn deserialize_u32<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Trouble> {
+        self.deserialize_i64(visitor)
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Trouble> {
@@ -175,9 +209,9 @@ impl<'de> Deserializer<'de> for Reader<'_> {
         let one_of = || Trouble::new(format!("expected a mapping with exactly one of {}", variants.join(", ")));
         match &self.0.value {
             Value::Text(_) if name == "Secret" => {
-                Err(Trouble::new("a secret is given as a reference, never as a value: { env: NAME } or { file: PATH }"))
+                Err(Trouble::new("a secret is given as { env: NAME }, { file: PATH } or { value: SECRET }"))
             }
-            Value::Text(text) => visitor.visit_enum(Choice { name: text, spot, value: None }),
+            Value::Text(text) | Value::Untyped(text) => visitor.visit_enum(Choice { name: text, spot, value: None }),
             Value::Map(entries) => match entries.as_slice() {
                 [(key, value)] => visitor.visit_enum(Choice { name: &key.name, spot: key.spot, value: Some(value) }),
                 [] => Err(one_of()),
@@ -196,7 +230,7 @@ impl<'de> Deserializer<'de> for Reader<'_> {
     }
 
     serde::forward_to_deserialize_any! {
-        bool i8 i16 i32 i64 i128 u8 u16 u32 u64 u128 f32 f64 char str string bytes byte_buf unit unit_struct
+        i8 i16 i32 i128 u8 u16 u64 u128 f32 f64 char str string bytes byte_buf unit unit_struct
         seq tuple tuple_struct map struct identifier ignored_any
     }
 }

@@ -89,7 +89,7 @@ fn every_mistake_has_its_place_and_its_remedy() {
         ),
         (
             ("{ env: PG_URL }", "postgres://u:p@h/d"),
-            "f.yaml:8:20: a secret is given as a reference, never as a value: { env: NAME } or { file: PATH }",
+            "f.yaml:8:20: a secret is given as { env: NAME }, { file: PATH } or { value: SECRET }",
         ),
         (
             ("table: trades", "table: 1st"),

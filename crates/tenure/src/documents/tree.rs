@@ -26,6 +26,8 @@ pub(crate) enum Value {
     Uint(u64),
     Float(f64),
     Text(String),
+    /// What a row has filled in: text, unless its key wants a number or a truth.
+    Untyped(String),
     List(Vec<Node>),
     Map(Vec<(Key, Node)>),
 }

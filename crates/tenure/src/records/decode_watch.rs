@@ -37,7 +37,10 @@ pub fn inbox_input(change: Change) -> Option<Input> {
             | KeyKind::Assignment(_)
             | KeyKind::Verdict(_)
             | KeyKind::Office
-            | KeyKind::Cluster => return None,
+            | KeyKind::Cluster
+            | KeyKind::Catalog(_)
+            | KeyKind::Sync(_)
+            | KeyKind::Sealing => return None,
         },
         Change::At(at) => Input::InboxAt(core_revision(at)),
     })
@@ -58,6 +61,7 @@ fn order(entry: &Entry) -> Option<(FlowId, Arc<InboxOrder>, Revision)> {
 pub fn cluster_state_prefixes() -> Vec<tenure_store::Key> {
     [keys::FLOWS, keys::NODES, keys::CORDONS, keys::ASSIGNMENTS, keys::VERDICTS, keys::OFFICE, keys::CLUSTER]
         .into_iter()
+        .chain([keys::CATALOGS, keys::SYNCS, keys::SEALING])
         .map(Into::into)
         .collect()
 }
@@ -78,6 +82,9 @@ pub fn watch_event(change: Change) -> Option<WatchEvent<Fact>> {
             KeyKind::Verdict(id) => Fact::Verdict(id, None),
             KeyKind::Office => Fact::Office(None),
             KeyKind::Cluster => Fact::Cluster(None),
+            KeyKind::Catalog(name) => Fact::Catalog(name, None),
+            KeyKind::Sync(name) => Fact::Sync(name, None),
+            KeyKind::Sealing => Fact::Sealing(None),
             KeyKind::Order(..) => return None,
         }),
         Change::At(at) => WatchEvent::At(core_revision(at)),
@@ -95,6 +102,9 @@ pub fn fact(entry: &Entry) -> Option<Fact> {
         KeyKind::Verdict(id) => stored(entry).map(|s| Fact::Verdict(id, Some(s))),
         KeyKind::Office => stored(entry).map(|s| Fact::Office(Some(s))),
         KeyKind::Cluster => stored(entry).map(|s| Fact::Cluster(Some(s))),
+        KeyKind::Catalog(name) => stored(entry).map(|s| Fact::Catalog(name, Some(s))),
+        KeyKind::Sync(name) => stored(entry).map(|s| Fact::Sync(name, Some(s))),
+        KeyKind::Sealing => stored(entry).map(|s| Fact::Sealing(Some(s))),
         KeyKind::Order(..) => return None,
     };
     read.map_err(|why| error!(key = %entry.key, %why, "a record in the store cannot be read and is passed over")).ok()

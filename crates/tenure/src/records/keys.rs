@@ -1,6 +1,6 @@
 //! Where each kind of record lives.
 
-use tenure_core::id::{FlowId, NodeName};
+use tenure_core::id::{CatalogName, FlowId, NodeName};
 use tenure_store::Key;
 
 /// All flows.
@@ -17,6 +17,12 @@ pub const VERDICTS: &str = "verdict/";
 pub const OFFICE: &str = "office";
 /// The cluster's own facts.
 pub const CLUSTER: &str = "cluster";
+/// All catalogs.
+pub const CATALOGS: &str = "catalog/";
+/// What is remembered of each.
+pub const SYNCS: &str = "sync/";
+/// The keys of sealed secrets.
+pub const SEALING: &str = "sealing";
 
 /// The key of a flow's record.
 pub fn flow(id: &FlowId) -> Key {
@@ -53,6 +59,16 @@ pub fn order(node: &NodeName, id: &FlowId) -> Key {
     format!("inbox/{node}/{id}").into()
 }
 
+/// The key of a catalog's record.
+pub fn catalog(name: &CatalogName) -> Key {
+    format!("{CATALOGS}{name}").into()
+}
+
+/// The key of what is remembered of a catalog.
+pub fn sync(name: &CatalogName) -> Key {
+    format!("{SYNCS}{name}").into()
+}
+
 /// What a key names.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum KeyKind {
@@ -72,6 +88,12 @@ pub enum KeyKind {
     Office,
     /// The cluster's facts.
     Cluster,
+    /// A catalog's record.
+    Catalog(CatalogName),
+    /// What is remembered of a catalog.
+    Sync(CatalogName),
+    /// The keys of sealed secrets.
+    Sealing,
 }
 
 /// Reads a key; none if it is not one of ours.
@@ -82,6 +104,9 @@ pub fn parse(key: &str) -> Option<KeyKind> {
     if key == CLUSTER {
         return Some(KeyKind::Cluster);
     }
+    if key == SEALING {
+        return Some(KeyKind::Sealing);
+    }
     let (kind, name) = key.split_once('/')?;
     let flow = || FlowId::new(name).ok();
     let node = || NodeName::new(name).ok();
@@ -91,6 +116,8 @@ pub fn parse(key: &str) -> Option<KeyKind> {
         "verdict" => flow().map(KeyKind::Verdict),
         "node" => node().map(KeyKind::Node),
         "cordon" => node().map(KeyKind::Cordon),
+        "catalog" => CatalogName::new(name).ok().map(KeyKind::Catalog),
+        "sync" => CatalogName::new(name).ok().map(KeyKind::Sync),
         "inbox" => {
             let (node, flow) = name.split_once('/')?;
             Some(KeyKind::Order(NodeName::new(node).ok()?, FlowId::new(flow).ok()?))

@@ -3,7 +3,7 @@
 //!
 //! | key | record | written by |
 //! | --- | --- | --- |
-//! | `flow/ID` | [`Flow`](tenure_core::record::Flow) | people, through the API; the coordinator forgets it |
+//! | `flow/ID` | [`Flow`](tenure_core::record::Flow) | people, through the API, or its catalog; the coordinator forgets it |
 //! | `node/NAME` | [`Node`](tenure_core::record::Node), tied to the node's lease | the node |
 //! | `cordon/NAME` | [`Cordon`](tenure_core::record::Cordon) | people |
 //! | `office` | the coordinator's name, tied to its lease | whoever wins it |
@@ -11,8 +11,12 @@
 //! | `inbox/NAME/ID` | [`InboxOrder`](tenure_core::record::InboxOrder) | in the same commit as the assignment |
 //! | `verdict/ID` | [`StopRecord`](tenure_core::record::StopRecord) | the holder, or the coordinator where nobody holds |
 //! | `cluster` | [`ClusterRecord`](tenure_core::record::ClusterRecord) | once, at bootstrap; whoever has its lineage raised |
+//! | `catalog/NAME` | [`Catalog`](tenure_core::catalog::Catalog) | people |
+//! | `sync/NAME` | [`CatalogSync`](tenure_core::catalog::CatalogSync) | its reader; people who approve, or ask for a read |
+//! | `sealing` | [`SealingRecord`](tenure_core::record::SealingRecord) | the server that seals first; servers whose secret changes |
 
 mod bytes;
+pub mod catalogs;
 pub mod keys;
 pub mod handover;
 pub mod lineage;
@@ -21,6 +25,7 @@ pub mod requests;
 #[cfg(test)]
 mod properties;
 pub mod restore;
+pub mod sealing;
 pub mod sessions;
 pub mod decode_watch;
 

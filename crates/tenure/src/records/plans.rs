@@ -24,7 +24,7 @@ pub fn resign(office: &Office) -> Txn {
     Txn::new().guard(in_office(office)).delete(keys::OFFICE)
 }
 
-fn in_office(office: &Office) -> Guard {
+pub(super) fn in_office(office: &Office) -> Guard {
     Guard::CreatedAt(keys::OFFICE.into(), store_revision(office.created()))
 }
 
@@ -98,7 +98,15 @@ pub fn answer(committed: Committed) -> BatchResult {
             Some(
                 KeyKind::Flow(flow) | KeyKind::Assignment(flow) | KeyKind::Verdict(flow) | KeyKind::Order(_, flow),
             ) => BatchResult::Refused { by: Some(flow) },
-            Some(KeyKind::Node(_) | KeyKind::Cordon(_) | KeyKind::Cluster) | None => BatchResult::Refused { by: None },
+            Some(
+                KeyKind::Node(_)
+                | KeyKind::Cordon(_)
+                | KeyKind::Cluster
+                | KeyKind::Catalog(_)
+                | KeyKind::Sync(_)
+                | KeyKind::Sealing,
+            )
+            | None => BatchResult::Refused { by: None },
         },
         Committed::Unavailable(_) => BatchResult::Unavailable,
         Committed::Unknown(_) => BatchResult::Unknown,

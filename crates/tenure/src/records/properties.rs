@@ -150,6 +150,9 @@ proptest! {
             KeyKind::Order(node, id) => keys::order(&node, &id),
             KeyKind::Office => keys::OFFICE.into(),
             KeyKind::Cluster => keys::CLUSTER.into(),
+            KeyKind::Catalog(name) => keys::catalog(&name),
+            KeyKind::Sync(name) => keys::sync(&name),
+            KeyKind::Sealing => keys::SEALING.into(),
         };
         prop_assert_eq!(again.as_ref(), text);
     }

@@ -36,6 +36,7 @@ pub fn begin_again(all: &Snapshot, clock: u64) -> Result<Vec<Txn>, Undecodable> 
             Some(KeyKind::Flow(flow)) => Some(anew(entry, &flow, heeded.get(&flow).copied())?),
             Some(KeyKind::Order(..) | KeyKind::Verdict(_)) => Some(Txn::new().delete(entry.key.clone())),
             Some(KeyKind::Node(_) | KeyKind::Cordon(_) | KeyKind::Office) | None => None,
+            Some(KeyKind::Catalog(_) | KeyKind::Sync(_) | KeyKind::Sealing) => None,
         };
         parts.extend(part);
     }

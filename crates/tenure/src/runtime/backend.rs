@@ -1,5 +1,7 @@
 //! What the API asks of a server, answered from the read model and the store.
 
+mod catalogs;
+
 use std::{sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, future::BoxFuture, stream};
@@ -7,7 +9,10 @@ use prometheus_client::registry::Registry;
 use tenure_connect::world::World;
 use tenure_core::{
     cluster_state::{ClusterState, Stored},
-    flow::Spec,
+    flow::{
+        Spec,
+        spec::{HasSecrets, Secret},
+    },
     id::{FlowId, NodeName, Revision},
     moment::Moment,
     placement::plan::can_have,
@@ -19,16 +24,20 @@ use tenure_store::{Store, TXN_BYTES_MAX, Txn};
 
 use super::{
     calls::{self, TRIES},
+    cluster_keys::ClusterKeys,
     engine::Engine,
+    lister::Lister,
     node::NodeHandle,
     preview,
 };
 use crate::{
     api::{
-        backend::{ApplyEffect, ApplyOutcome, Backend, ClusterStatus, FlowChange, PlanPreview, Refusal},
+        backend::{
+            ApplyEffect, ApplyOutcome, Backend, CatalogBackend, ClusterStatus, FlowChange, PlanPreview, Refusal,
+        },
         condition::IfMatch,
     },
-    read_model::ReadModel,
+    read_model::{ClusterSnapshot, ReadModel},
     records::{encode, join, keys, requests},
 };
 
@@ -41,7 +50,7 @@ const APPLY_COMMITS: usize = 4;
 /// How long an answer waits for the cluster state to reach its commit.
 const REACH_PATIENCE: Duration = Duration::from_secs(2);
 
-/// A server's door.
+/// What a server's API stands on.
 pub struct ServerBackend {
     /// The clock.
     pub world: Arc<dyn World>,
@@ -57,6 +66,10 @@ pub struct ServerBackend {
     pub node: NodeHandle,
     /// The node's counters.
     pub registry: Registry,
+    /// The keys of sealed secrets.
+    pub keys: Arc<ClusterKeys>,
+    /// Who reads catalogs.
+    pub lister: Lister,
 }
 
 impl Backend for ServerBackend {
@@ -72,8 +85,12 @@ impl Backend for ServerBackend {
         &self.read_model
     }
 
-    fn apply(&self, specs: Vec<Spec>, only_if: IfMatch) -> BoxFuture<'_, Vec<ApplyOutcome>> {
+    fn apply(&self, mut specs: Vec<Spec>, only_if: IfMatch) -> BoxFuture<'_, Vec<ApplyOutcome>> {
         Box::pin(async move {
+            if let Err(refusal) = self.seal(&mut specs).await {
+                let refused = |spec: &Spec| ApplyOutcome { flow: spec.id.clone(), result: Err(refusal.clone()) };
+                return specs.iter().map(refused).collect();
+            }
             let chunks = chunks(specs);
             let outcomes: Vec<Vec<ApplyOutcome>> = stream::iter(chunks)
                 .map(|chunk| self.apply_chunk(chunk, &only_if))
@@ -155,9 +172,22 @@ impl Backend for ServerBackend {
     fn registry(&self) -> &Registry {
         &self.registry
     }
+
+    fn catalogs(&self) -> Result<&dyn CatalogBackend, Refusal> {
+        Ok(self)
+    }
 }
 
 impl ServerBackend {
+    /// Seals the secrets that these documents hold in clear.
+    async fn seal(&self, documents: &mut [impl HasSecrets]) -> Result<(), Refusal> {
+        if documents.iter().any(has_clear_secret) {
+            let keyring = self.keys.for_sealing().await?;
+            documents.iter_mut().for_each(|document| keyring.seal(document));
+        }
+        Ok(())
+    }
+
     /// Waits until the read model has reached a commit, or for a while: late or gone, the commit stands all the same.
     async fn reach(&self, at: Revision) {
         let mut revisions = self.read_model.revisions();
@@ -171,7 +201,7 @@ impl ServerBackend {
             let cluster_state = snapshot.records();
             let plan = |spec: &Spec| {
                 let there = cluster_state.flows.get(&spec.id);
-                plan_apply(cluster_state, spec, there, only_if)
+                plan_apply(&snapshot, spec, there, only_if)
             };
             specs.iter().map(plan).collect()
         };
@@ -204,7 +234,7 @@ impl ServerBackend {
             };
             let planned = {
                 let snapshot = self.read_model.snapshot();
-                plan_apply(snapshot.records(), spec, there.as_ref(), only_if)
+                plan_apply(&snapshot, spec, there.as_ref(), only_if)
             };
             let planned = match planned {
                 Ok(planned) => planned,
@@ -229,6 +259,12 @@ impl ServerBackend {
             }
             let changed = {
                 let snapshot = self.read_model.snapshot();
+                // A removal that its catalog has begun may need a person's force.
+                if let (FlowChange::Forget { .. }, Some(catalog)) = (change, snapshot.owner_of(&there.value))
+                    && !there.value.forget
+                {
+                    return Err(Refusal::Owned(catalog.clone()));
+                }
                 let now = there.modified.max(snapshot.revision());
                 let seen = requests::Seen::within(snapshot.records(), id, &there);
                 let lineage = snapshot.records().cluster.as_ref().map_or(0, |cluster| cluster.value.lineage);
@@ -272,6 +308,10 @@ impl Planned {
     }
 }
 
+fn has_clear_secret(document: &impl HasSecrets) -> bool {
+    document.has_secret(|secret| matches!(secret, Secret::Value(_)))
+}
+
 /// Cuts a list so that each part fits into one commit.
 fn chunks(specs: Vec<Spec>) -> Vec<Vec<Spec>> {
     let mut chunks: Vec<Vec<Spec>> = Vec::new();
@@ -294,7 +334,7 @@ fn chunks(specs: Vec<Spec>) -> Vec<Vec<Spec>> {
 
 /// What applying one spec writes, or its outcome if that is clear already.
 fn plan_apply(
-    cluster_state: &ClusterState,
+    snapshot: &ClusterSnapshot,
     spec: &Spec,
     there: Option<&Stored<Arc<Flow>>>,
     only_if: &IfMatch,
@@ -304,6 +344,10 @@ fn plan_apply(
     if !only_if.allows(has) {
         return settled(Err(Refusal::Stale { now: has }));
     }
+    if let Some(catalog) = there.and_then(|there| snapshot.owner_of(&there.value)) {
+        return settled(Err(Refusal::Owned(catalog.clone())));
+    }
+    let cluster_state = snapshot.records();
     let seen = there.map(|there| requests::Seen::within(cluster_state, &spec.id, there));
     match requests::applied(seen, spec.document()) {
         Err(refusal) => settled(Err(refusal)),

@@ -11,6 +11,7 @@ use futures_util::future::BoxFuture;
 use serde::Serialize;
 use tenure_connect::world::World;
 use tenure_core::{
+    catalog::CatalogStatus,
     motion::{Dialed, Motion},
     record::Node,
 };
@@ -118,15 +119,26 @@ fn read(line: u64, frame: &[u8]) -> Option<Heard> {
     if let Ok(report) = serde_json::from_slice(frame) {
         return Some(Heard::Report { line, report });
     }
+    if let Ok(status) = serde_json::from_slice(frame) {
+        return Some(Heard::Catalog(status));
+    }
     // News is soft: a push of another version is passed over, and the next one may do.
     let unreadable = |error| debug!(%error, "a report that this version cannot read");
     serde_json::from_slice(frame).map(Heard::Found).map_err(unreadable).ok()
 }
 
 /// The other nodes, as a server reaches them.
+#[derive(Clone)]
 pub struct Neighbourhood {
     engine: Engine,
     senders: Senders,
+}
+
+impl Neighbourhood {
+    /// Tells every other server how a catalog is doing, one-way.
+    pub fn tell_catalog(&self, status: &CatalogStatus) {
+        tell_all(&self.senders, status);
+    }
 }
 
 impl Neighbours for Neighbourhood {

@@ -163,13 +163,13 @@ fn all_the_same<T: PartialEq>(mut items: impl Iterator<Item = T>) -> Option<T> {
 }
 
 fn pointer_of<'s>(spec: &'s Spec, column: &str) -> Option<&'s str> {
-    spec.sink.table()?.columns.get(column).map(Column::pointer)
+    spec.sink.table()?.columns.get(column).and_then(Column::pointer)
 }
 
 /// The column that holds the position. Where numbering begins anew, none does.
 fn position_column(spec: &Spec) -> Option<&str> {
     let at = spec.codec.position().filter(|position| position.session().is_none())?.pointer();
-    spec.sink.table()?.columns.iter().find(|(_, column)| column.pointer() == at).map(|(name, _)| name.as_str())
+    spec.sink.table()?.columns.iter().find(|(_, column)| column.pointer() == Some(at)).map(|(name, _)| name.as_str())
 }
 
 #[cfg(test)]

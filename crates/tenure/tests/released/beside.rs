@@ -134,3 +134,20 @@ async fn the_page_of_a_new_worker_understands_a_server_of_the_first_release() {
     page.shows("panel", &["0.1.0"], PATIENCE).await;
     assert!(page.complaints.is_empty(), "{:?}", page.complaints);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn catalogs_and_sealed_secrets_wait_for_the_last_node_of_the_first_release() {
+    let mut bed = Bed::new(1, 0, &FeedPlan::new(1)).await;
+    let old = add_released(&mut bed, "worker").await;
+    let (api, mut flow) = (bed.api(), bed.document(0));
+    until("both are known", PATIENCE, || async { api.nodes().await.is_ok_and(|nodes| nodes.len() == 2) }).await;
+    flow["params"]["key"] = json!({ "value": "a secret" });
+    assert_eq!(api.put(&flow).await.expect_err("it is refused").code().as_deref(), Some("older_node"));
+    flow["id"] = json!("${id}");
+    let catalog = json!({ "catalog": "c", "from": { "file": { "path": "none" } }, "flow": flow });
+    let put = || api.call(Method::PUT, "/v1/catalogs/c", Some(("application/json", catalog.to_string())));
+    let refusal = put().await.expect_err("it is refused").to_string();
+    assert!(refusal.contains("n2 (release 0.1.0) cannot read catalogs"), "{refusal}");
+    bed.end(old, Signal::TERM).await;
+    until("it is taken", PATIENCE, || async { put().await.is_ok() }).await;
+}

@@ -2,7 +2,7 @@
 
 use super::{
     Codec, Document, FRESHNESS_MIN, Hello, KEEPALIVE_MIN, Keepalive, Ndjson, Placement, Sink, Source, Span, Spec,
-    SpecProblem, Step, Talk, Text, WEIGHT_MAX, WHERE_MAX, WebSocket, around, placeholders,
+    SpecProblem, Step, Talk, Text, WEIGHT_MAX, WHERE_MAX, WebSocket, around, leading, placeholders,
 };
 use crate::flow::promise::{Fencing, OnLeaseLoss, promise};
 
@@ -50,12 +50,7 @@ impl Document {
             }
         }
         if let Some(ws) = websocket {
-            if !(ws.url.starts_with("ws://") || ws.url.starts_with("wss://")) {
-                wrong.add("source.websocket.url", format!("{:?} must start with ws:// or wss://", ws.url));
-            }
-            if !has_good_port(&ws.url) {
-                wrong.add("source.websocket.url", format!("{:?} has a port that there cannot be", ws.url));
-            }
+            self.check_url(&ws.url, wrong);
             self.check_template("source.websocket.url", &ws.url, wrong);
             check_own_certificate("source.websocket", ws.tls_cert.as_ref(), ws.tls_key.as_ref(), wrong);
             self.check_talk("source.websocket", wrong);
@@ -68,6 +63,21 @@ impl Document {
             if given == 1 {
                 self.check_talk("source.exec", wrong);
             }
+        }
+    }
+
+    /// A `{ text: }` or a secret that begins a URL is that beginning. A secret one is judged when it is dialed.
+    fn check_url(&self, url: &str, wrong: &mut Complaints) {
+        let (path, url) = match leading(url).and_then(|(name, _)| self.params.get_key_value(name)) {
+            Some((_, Text::Secret(_))) => return,
+            Some((name, Text::Literal { text })) => (format!("params.{name}"), text.as_str()),
+            Some((_, Text::Plain(_))) | None => ("source.websocket.url".to_owned(), url),
+        };
+        if !(url.starts_with("ws://") || url.starts_with("wss://")) {
+            wrong.add(&path, format!("{url:?} must start with ws:// or wss://"));
+        }
+        if !has_good_port(url) {
+            wrong.add(path, format!("{url:?} has a port that there cannot be"));
         }
     }
 
@@ -203,7 +213,12 @@ impl Document {
                     "is not a column name: letters, digits and '_', not starting with a digit, at most 63 characters",
                 );
             }
-            self.check_place(&path, value.pointer(), wrong);
+            value.pointer().into_iter().for_each(|place| self.check_place(&path, place, wrong));
+            match value.param().map(|name| (name, self.params.get(name))) {
+                Some((name, None)) => wrong.add(&path, format!("there is no parameter {name}; add it under params")),
+                Some((name, Some(Text::Secret(_)))) => wrong.add(&path, format!("the parameter {name} is a secret")),
+                Some((_, Some(_))) | None => (),
+            }
             if value.sql_type().is_some_and(|t| !is_sql_type(t)) {
                 wrong.add(
                     format!("{path}.type"),

@@ -2,6 +2,7 @@
 
 mod check;
 mod codec;
+mod secret;
 mod sink;
 mod source;
 mod span;
@@ -18,11 +19,12 @@ use super::promise::OnLeaseLoss;
 use crate::id::FlowId;
 
 pub use codec::{Codec, Lines, Ndjson, OrderedPosition, Position, PositionOrder, around};
-pub use sink::{Column, Database, OnConflict, Postgres, Sink, Sqlite, Stdout, Table, TypedColumn};
+pub use secret::{HIDDEN, HasSecrets, Sealed, Secret};
+pub use sink::{Column, Database, OnConflict, ParamColumn, Postgres, Sink, Sqlite, Stdout, Table, TypedColumn};
 pub use source::{Exec, Readers, Source, Tcp, WebSocket};
 pub use span::Span;
 pub use talk::{AnswerRule, Condition, Hello, Keepalive, Step, Talk, Text};
-pub use template::{fill, fill_answer, fill_message, placeholders};
+pub use template::{MessageKind, fill, fill_message, leading, placeholders};
 pub use values::{Value, Values};
 
 /// The longest a whole flow document may be, in bytes of JSON.
@@ -50,7 +52,8 @@ pub struct Document {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
     /// Values usable as `{name}` in whatever is said to the upstream, and in a WebSocket's `url`. `{ env: NAME }`
-    /// and `{ file: PATH }` are read on the node that runs the flow.
+    /// and `{ file: PATH }` are read on the node that runs the flow, `{ value: SECRET }` is stored sealed, and
+    /// `{ text: TEXT }` is encoded whole in a URL.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub params: BTreeMap<String, Text>,
     /// Where the data comes from.
@@ -69,16 +72,6 @@ pub struct Document {
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
-}
-
-/// A reference to a secret. Resolved on the node that runs the flow, never through the API.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub enum Secret {
-    /// The environment variable of that name.
-    Env(String),
-    /// The content of that file, without surrounding white space.
-    File(String),
 }
 
 /// Which nodes may run the flow, and what it costs them.
@@ -173,7 +166,19 @@ impl Deref for Spec {
     }
 }
 
+/// No check depends on what a secret holds.
+impl HasSecrets for Spec {
+    fn change_secrets(&mut self, change: &mut dyn FnMut(&mut Secret)) {
+        self.document.change_secrets(change);
+    }
+}
+
 impl Spec {
+    /// The document it was checked from.
+    pub fn into_document(self) -> Document {
+        self.document
+    }
+
     /// The document it was checked from.
     pub fn document(&self) -> &Document {
         &self.document

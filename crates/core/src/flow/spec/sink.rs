@@ -22,7 +22,7 @@ pub enum Sink {
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Postgres {
-    /// A reference to the connection string, never the string itself.
+    /// The connection string, which is a secret.
     pub url: Secret,
     /// The table, `name` or `schema.name`; created if missing.
     pub table: String,
@@ -120,8 +120,8 @@ pub enum OnConflict {
 #[serde(deny_unknown_fields)]
 pub struct Stdout {}
 
-/// Where a column's value is: a JSON pointer (`""` is the whole record), or
-/// `{ at: POINTER, type: SQLTYPE }`.
+/// Where a column's value is: a JSON pointer (`""` is the whole record), `{ at: POINTER, type: SQLTYPE }`, or
+/// `{ param: NAME }`.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(untagged)]
 pub enum Column {
@@ -129,6 +129,19 @@ pub enum Column {
     At(String),
     /// With a type.
     Typed(TypedColumn),
+    /// The same in every row.
+    Param(ParamColumn),
+}
+
+/// A column that holds a parameter of the flow, such as the name of its feed.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ParamColumn {
+    /// The parameter's name. It must not be a secret.
+    pub param: String,
+    /// The SQL type if Tenure creates the table, such as `bigint`.
+    #[serde(rename = "type", default, skip_serializing_if = "Option::is_none")]
+    pub sql_type: Option<String>,
 }
 
 /// A column with a type.
@@ -143,12 +156,17 @@ pub struct TypedColumn {
 }
 
 impl Column {
-    /// The JSON pointer.
-    pub fn pointer(&self) -> &str {
+    /// The JSON pointer, if the value is in the record.
+    pub fn pointer(&self) -> Option<&str> {
         match self {
-            Column::At(at) => at,
-            Column::Typed(c) => &c.at,
+            Column::At(at) | Column::Typed(TypedColumn { at, .. }) => Some(at),
+            Column::Param(_) => None,
         }
+    }
+
+    /// The name of the parameter, if the value is one.
+    pub fn param(&self) -> Option<&str> {
+        if let Column::Param(column) = self { Some(&column.param) } else { None }
     }
 
     /// The SQL type, if one was given.
@@ -156,6 +174,7 @@ impl Column {
         match self {
             Column::At(_) => None,
             Column::Typed(c) => c.sql_type.as_deref(),
+            Column::Param(c) => c.sql_type.as_deref(),
         }
     }
 }

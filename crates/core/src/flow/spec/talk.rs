@@ -11,7 +11,7 @@ use serde::{
     },
 };
 
-use super::{Secret, Source, Span, Values};
+use super::{Sealed, Secret, Source, Span, Values};
 
 /// What is said on each (re)connect.
 #[derive(Clone, PartialEq, Debug, Serialize)]
@@ -74,10 +74,15 @@ pub struct AnswerRule {
 
 /// A text, or a reference to a secret one.
 #[derive(Clone, PartialEq, Debug, Serialize, JsonSchema)]
-#[serde(untagged)]
+#[serde(untagged, deny_unknown_fields)]
 pub enum Text {
     /// As it stands here.
     Plain(String),
+    /// Nothing but text: in a URL it is encoded whole. What a catalog makes of a row's value.
+    Literal {
+        /// The text.
+        text: String,
+    },
     /// Read on the node that runs the flow, and shown nowhere.
     Secret(Secret),
 }
@@ -85,7 +90,7 @@ pub enum Text {
 impl Text {
     /// The text, if it stands in the document.
     pub fn plain(&self) -> Option<&str> {
-        if let Text::Plain(text) = self { Some(text) } else { None }
+        if let Text::Plain(text) | Text::Literal { text } = self { Some(text) } else { None }
     }
 }
 
@@ -171,6 +176,16 @@ impl<'de> Deserialize<'de> for Hello {
 /// By hand for the same reason.
 impl<'de> Deserialize<'de> for Text {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Text, D::Error> {
+        #[derive(Deserialize)]
+        #[serde(rename_all = "snake_case")]
+        enum Tagged {
+            Env(String),
+            File(String),
+            Value(String),
+            Sealed(Sealed),
+            Text(String),
+        }
+
         struct Either;
 
         impl<'de> Visitor<'de> for Either {
@@ -184,8 +199,14 @@ impl<'de> Deserialize<'de> for Text {
                 Ok(Text::Plain(text.to_owned()))
             }
 
-            fn visit_map<A: MapAccess<'de>>(self, secret: A) -> Result<Text, A::Error> {
-                Secret::deserialize(MapAccessDeserializer::new(secret)).map(Text::Secret)
+            fn visit_map<A: MapAccess<'de>>(self, tagged: A) -> Result<Text, A::Error> {
+                Ok(match Tagged::deserialize(MapAccessDeserializer::new(tagged))? {
+                    Tagged::Env(name) => Text::Secret(Secret::Env(name)),
+                    Tagged::File(path) => Text::Secret(Secret::File(path)),
+                    Tagged::Value(value) => Text::Secret(Secret::Value(value)),
+                    Tagged::Sealed(sealed) => Text::Secret(Secret::Sealed(sealed)),
+                    Tagged::Text(text) => Text::Literal { text },
+                })
             }
         }
 

@@ -1,5 +1,7 @@
 //! Texts with names in braces: `{channel}`, `{position|0}`, and in answers `{/pointer}`.
 
+use std::ops::Range;
+
 use serde::de::IgnoredAny;
 
 /// The names within braces, in order. Braces around anything but a name stay as they are, so that
@@ -9,6 +11,12 @@ pub fn placeholders(template: &str) -> impl Iterator<Item = &str> {
         Piece::Name { name, .. } => Some(name),
         Piece::Text(_) => None,
     })
+}
+
+/// The name that a template begins with, and what follows it.
+pub fn leading(template: &str) -> Option<(&str, &str)> {
+    let Piece::Name { name, whole, .. } = name(template, false)? else { return None };
+    Some((name, &template[whole.len()..]))
 }
 
 /// Puts values into a template; `value` answers for each name. `{position|0}` is 0 while there is no position; a
@@ -21,32 +29,46 @@ pub fn fill(template: &str, value: impl Fn(&str) -> Option<String>) -> String {
     pieces(template, false).map(put).collect()
 }
 
-/// As [`fill`]; but where the template is JSON, the result is JSON too, whatever the values are.
-pub fn fill_message(template: &str, value: impl Fn(&str) -> Option<String>) -> String {
-    message(template, false, value)
+/// What a text is that is sent to an upstream.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum MessageKind {
+    /// A `hello` that is one text: the document's own values stand there as they are.
+    Hello,
+    /// Where the template is JSON, the result is JSON too, whatever the values are.
+    Step,
+    /// The same, and a name may also be a JSON pointer.
+    Answer,
 }
 
-/// As [`fill_message`]; a name may also be a JSON pointer.
-pub fn fill_answer(template: &str, value: impl Fn(&str) -> Option<String>) -> String {
-    message(template, true, value)
-}
-
-fn message(template: &str, pointers: bool, value: impl Fn(&str) -> Option<String>) -> String {
+/// As [`fill`], for a text that is sent. A value that `is_opaque` may be a stranger's. It is escaped within double quotes
+/// and within JSON, in any kind of message, so that it cannot end its place and say something else.
+pub fn fill_message(
+    template: &str,
+    kind: MessageKind,
+    value: impl Fn(&str) -> Option<String>,
+    is_opaque: impl Fn(&str) -> bool,
+) -> String {
+    let pointers = kind == MessageKind::Answer;
     let any = |piece| if let Piece::Text(text) = piece { text } else { "0" };
-    let makes_json = is_json(&pieces(template, pointers).map(any).collect::<String>());
+    let shape: String = pieces(template, pointers).map(any).collect();
+    let (makes_json, json) = (kind != MessageKind::Hello && is_json(&shape), json_within(&shape));
+    let mut at = 0;
     let (mut filled, mut quoted) = (String::with_capacity(template.len()), false);
     for piece in pieces(template, pointers) {
-        let whole = match piece {
+        let is_in_json = json.iter().any(|range| range.contains(&at));
+        at += any(piece).len();
+        let (name, whole) = match piece {
             Piece::Text(text) => {
                 quoted = is_quoted_after(text, quoted);
                 filled.push_str(text);
                 continue;
             }
-            Piece::Name { whole, .. } => whole,
+            Piece::Name { name, whole, .. } => (name, whole),
         };
+        let is_escaped = if is_opaque(name) { quoted || is_in_json } else { makes_json };
         match piece.filled(&value) {
             None => filled.push_str(whole),
-            Some(text) if !makes_json => filled.push_str(&text),
+            Some(text) if !is_escaped => filled.push_str(&text),
             // A number stays one.
             Some(text) if !quoted && is_number(&text) => filled.push_str(&text),
             Some(text) => {
@@ -56,6 +78,17 @@ fn message(template: &str, pointers: bool, value: impl Fn(&str) -> Option<String
         }
     }
     filled
+}
+
+/// Where objects and arrays stand in a text, such as `SUB {"feed": 0}`.
+fn json_within(text: &str) -> Vec<Range<usize>> {
+    let (mut found, mut from) = (Vec::new(), 0);
+    while let Some(start) = text[from..].find(['{', '[']).map(|at| from + at) {
+        let mut values = serde_json::Deserializer::from_str(&text[start..]).into_iter::<IgnoredAny>();
+        from = start + if matches!(values.next(), Some(Ok(_))) { values.byte_offset() } else { 1 };
+        found.push(start..from);
+    }
+    found
 }
 
 fn is_number(text: &str) -> bool {
@@ -140,6 +173,19 @@ mod tests {
         known.iter().find(|(known, _)| *known == name).map(|(_, value)| (*value).to_owned())
     }
 
+    fn sent(template: &str, kind: MessageKind) -> String {
+        fill_message(template, kind, value, |name| name == "seven")
+    }
+
+    #[test]
+    fn an_opaque_value_cannot_end_its_place_in_any_message() {
+        for kind in [MessageKind::Hello, MessageKind::Step, MessageKind::Answer] {
+            let filled = sent(r#"SUB "{seven}" {"a": "{seven}", "b": [{seven}]} {seven}"#, kind);
+            assert_eq!(filled, r#"SUB "\"7\"" {"a": "\"7\"", "b": ["\"7\""]} "7""#);
+        }
+        assert_eq!(sent(r#"["{text}"]"#, MessageKind::Hello), "[\"a\"b\n\"]", "as in the first release");
+    }
+
     #[test]
     fn a_hello_may_be_json_around_its_placeholders() {
         let value = |name: &str| (name == "position").then(|| "7".to_owned());
@@ -155,18 +201,18 @@ mod tests {
 
     #[test]
     fn what_is_filled_into_json_is_escaped_there() {
-        let filled = fill_message(
+        let filled = sent(
             r#"{"a": "<{text}>", "b": {text}, "n": {n}, "s": "{n}", "from": {position|0}, "q": "\"{n}"}"#,
-            value,
+            MessageKind::Step,
         );
         let wanted = serde_json::json!({ "a": "<a\"b\n>", "b": "a\"b\n", "n": 7, "s": "7", "from": 0, "q": "\"7" });
         assert_eq!(serde_json::from_str::<serde_json::Value>(&filled).unwrap(), wanted, "{filled}");
-        assert_eq!(fill_message("SAY {text}", value), "SAY a\"b\n", "as it is where it is no JSON");
+        assert_eq!(sent("SAY {text}", MessageKind::Step), "SAY a\"b\n", "as it is where it is no JSON");
     }
 
     #[test]
     fn an_answer_may_name_a_place_in_the_question() {
-        assert_eq!(fill_answer(r#"{"pong": {/id}}"#, value), r#"{"pong": "x"}"#);
-        assert_eq!(fill_message("{/id}", value), "{/id}");
+        assert_eq!(sent(r#"{"pong": {/id}}"#, MessageKind::Answer), r#"{"pong": "x"}"#);
+        assert_eq!(sent("{/id}", MessageKind::Step), "{/id}");
     }
 }

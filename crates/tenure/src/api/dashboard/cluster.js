@@ -70,6 +70,7 @@ async function readFlows() {
 function wordsOf(flow) {
   const labels = Object.entries(flow.labels).map(([key, value]) => `${key}=${searchable(value)}`);
   const facts = [`is=${flow.condition}`, `state=${flow.state}`, `node=${flow.node ?? "none"}`, `reason=${flow.reason?.code ?? "none"}`];
+  if (flow.catalog) facts.push(`catalog=${flow.catalog}`);
   return ` ${[flow.id, ...facts, ...labels].join(" ")} `.toLowerCase();
 }
 

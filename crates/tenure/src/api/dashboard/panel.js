@@ -54,6 +54,7 @@ function aboutFlow(flow) {
       rates && fact("Rate", throughput([flow]).join(", ")),
       rates && fact("Stored", `${number(rates.settled)} by this holder`, rates.rejected > 0 && `, ${number(rates.rejected)} set aside`, rates.repeated > 0 && `, ${number(rates.repeated)} came again`),
       flow.position != null && fact("Position", element("span.id", flow.position)),
+      flow.catalog && fact("Catalog", searchLink(`catalog=${flow.catalog}`, flow.catalog)),
       flow.token && fact("Token", element("span.id", flow.token)),
       flow.holder?.leaving_to && fact("Moving to", nodeLink(flow.holder.leaving_to)),
       flow.last_error && flow.last_error.detail !== reason?.detail && fact("Last error", flow.last_error.detail),

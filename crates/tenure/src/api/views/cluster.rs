@@ -35,6 +35,16 @@ pub struct ClusterView {
     pub complaints: Vec<String>,
     /// The node that answered.
     pub answered_by: String,
+    /// True if the keys of sealed secrets lie unprotected in the store, because there is no `TENURE_SECRET`.
+    #[serde(default)]
+    pub keys_in_clear: bool,
+}
+
+/// What a new key has sealed.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct RekeyView {
+    /// How many flows and catalogs.
+    pub records: usize,
 }
 
 /// A server that is no member any more.
@@ -149,6 +159,7 @@ impl ClusterView {
             engine: cluster.engine.to_owned(),
             cluster_id: cluster.id,
             lineage: cluster.lineage,
+            keys_in_clear: records.sealing.as_ref().is_some_and(|keys| keys.value.clear.is_some()),
             coordinator: coordinator.map(NodeName::to_string),
             raft: cluster.raft.map(raft),
             database: cluster.database.map(|database| DatabaseView {

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use tenure_core::{
-    flow::{Reason, State, reason::About},
+    flow::{Reason, State, reason::About, spec::HasSecrets},
     id::{FlowId, NodeName},
     moment::Moment,
     record::{self, Assignment, Desired, Node, Phase, Purpose, Why},
@@ -50,6 +50,9 @@ pub struct FlowLine {
     pub generation: u64,
     /// Its labels.
     pub labels: BTreeMap<String, String>,
+    /// The catalog that it belongs to, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub catalog: Option<String>,
     /// How it is doing: `needs_you`, `retrying`, `notable`, `starting`, `stopping`, `stopped` or `running`.
     #[serde(default)]
     pub condition: String,
@@ -115,7 +118,7 @@ pub struct FlowView {
     /// The flow in short.
     #[serde(flatten)]
     pub line: FlowLine,
-    /// The document as applied.
+    /// The document as applied, without the secrets that it holds.
     #[schema(schema_with = crate::api::openapi::flow_ref)]
     pub spec: serde_json::Value,
     /// Who has it, and how far along that is.
@@ -240,6 +243,7 @@ impl FlowLine {
             token: flow.token().map(|token| token.to_string()),
             generation: flow.record.modified.0,
             labels: flow.record.value.document.labels.clone(),
+            catalog: flow.catalog.map(ToString::to_string),
             condition: flow.condition.as_str().to_owned(),
             down_for_ms: flow.down_for.map(milliseconds),
             last_record_age_ms: status.and_then(|status| status.last_record_age(now)).map(milliseconds),
@@ -254,7 +258,7 @@ impl FlowView {
         let (held, status) = (flow.held(), flow.holder_status());
         FlowView {
             line: FlowLine::of(flow, now),
-            spec: serde_json::to_value(&flow.record.value.document).unwrap_or_default(),
+            spec: serde_json::to_value(flow.record.value.document.hidden()).unwrap_or_default(),
             holder: held.map(|assignment| holder(assignment, flow.holder)),
             why: flow.assignment.map(|assignment| WhyView::from(&assignment.why)),
             past: flow.assignment.map(|assignment| past(flow.id, assignment, now, events)).unwrap_or_default(),

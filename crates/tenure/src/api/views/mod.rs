@@ -1,12 +1,14 @@
 //! The words of the API. They are its own: what the machines call things may change, these not.
 //! The command line reads the same types.
 
+mod catalog;
 mod cluster;
 mod event;
 mod flow;
 mod node;
 mod outcome;
 
+pub use catalog::*;
 pub use cluster::*;
 pub use event::*;
 pub use flow::*;

@@ -1,0 +1,57 @@
+//! Items of a table of DynamoDB: a consistent `Scan`, page by page.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tenure_aws::{AwsRefusal, DynamoDb, Error, Provider, RefusalKind};
+use tenure_core::catalog::DynamoDbRows;
+
+use super::RowList;
+
+/// How long a page of 1 MB may take.
+const PAGE_WITHIN: Duration = Duration::from_secs(15);
+/// A page that is throttled is asked for again after these pauses: beginning anew would cost all pages before it.
+const PAUSES_MS: [u64; 4] = [100, 500, 2000, 5000];
+
+pub(super) async fn read(from: &DynamoDbRows, aws: &Provider) -> Result<RowList, String> {
+    let client = DynamoDb::new(aws.clone(), from.region.as_deref(), from.endpoint.as_deref());
+    let client = client.map_err(|error| error.to_string())?;
+    let mut scan = json!({ "TableName": from.table, "ConsistentRead": true });
+    let mut rows = RowList::default();
+    loop {
+        let page = page(&client, &scan).await.map_err(|error| format!("table {}: {error}", from.table))?;
+        let items = page["Items"].as_array().ok_or("DynamoDB answered a scan without items")?;
+        items.iter().try_for_each(|item| rows.push(&members(item)))?;
+        match &page["LastEvaluatedKey"] {
+            Value::Null => return Ok(rows),
+            last => scan["ExclusiveStartKey"] = last.clone(),
+        }
+    }
+}
+
+async fn page(client: &DynamoDb, scan: &Value) -> Result<Value, Error> {
+    let mut pauses = PAUSES_MS.into_iter();
+    loop {
+        match (client.call("Scan", scan, PAGE_WITHIN).await, pauses.next()) {
+            (Err(Error::Refused(AwsRefusal { why: RefusalKind::Throttled, .. })), Some(pause)) => {
+                tokio::time::sleep(Duration::from_millis(pause)).await;
+            }
+            (answer, _) => return answer,
+        }
+    }
+}
+
+fn members(map: &Value) -> Value {
+    map.as_object().into_iter().flatten().map(|(name, typed)| (name, plain(typed))).collect()
+}
+
+/// An attribute without its type. Numbers stay text: they have up to 38 digits.
+fn plain(typed: &Value) -> Value {
+    let Some((kind, value)) = typed.as_object().and_then(|typed| typed.iter().next()) else { return Value::Null };
+    match kind.as_str() {
+        "NULL" => Value::Null,
+        "M" => members(value),
+        "L" => value.as_array().into_iter().flatten().map(plain).collect(),
+        _ => value.clone(),
+    }
+}

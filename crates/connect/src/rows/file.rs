@@ -1,0 +1,38 @@
+//! Rows of a file on this server.
+
+use std::{
+    fs::{self, File},
+    io::{self, Read as _},
+    path::Path,
+};
+
+use tenure_core::catalog::FileRows;
+
+use super::{BYTES_MAX, RowList, blocking, list::check_length, text};
+
+pub(super) async fn read(from: &FileRows) -> Result<RowList, String> {
+    let FileRows { path, format, items } = from.clone();
+    let rows = blocking(move || {
+        let bytes = unchanged(&path).map_err(|error| error.to_string())?;
+        check_length(bytes.len())?;
+        let ending = Path::new(&path).extension().unwrap_or_default().to_string_lossy();
+        text::parse(&bytes, format.unwrap_or_else(|| text::format_of(&ending)), &items, "")
+    });
+    rows.await.map_err(|why| format!("{}: {why}", from.path))
+}
+
+/// The content, if nobody wrote it meanwhile.
+fn unchanged(path: &str) -> io::Result<Vec<u8>> {
+    // Opening a pipe would wait for ever.
+    if !fs::metadata(path)?.is_file() {
+        return Err(io::Error::other("it is not a file"));
+    }
+    let file = File::open(path)?;
+    let stamp = || file.metadata().and_then(|about| Ok((about.len(), about.modified()?)));
+    let (before, mut bytes) = (stamp()?, Vec::new());
+    (&file).take(BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
+    if stamp()? != before {
+        return Err(io::Error::other("it changed while it was read; write another file, and rename that"));
+    }
+    Ok(bytes)
+}

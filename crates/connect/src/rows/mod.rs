@@ -1,0 +1,76 @@
+//! Where a catalog's rows come from: one file a source. A source gives all of its rows or an error, never a part.
+
+mod csv;
+mod dynamodb;
+mod file;
+mod http;
+mod list;
+#[cfg(feature = "mongodb")]
+mod mongodb;
+mod postgres;
+mod text;
+
+use futures_util::future::BoxFuture;
+use tenure_aws::Provider;
+use tenure_core::{
+    catalog::{RowFormat, RowSource},
+    flow::spec::Secret,
+};
+
+pub use self::{
+    list::{BYTES_MAX, ROWS_MAX, RowList, within},
+    text::parse,
+};
+use crate::{http::HttpClient, reach::Reach, secret, source::exec::ExecList};
+
+/// Reads lists: the real ones, or a simulator's.
+pub trait RowReader: Send + Sync {
+    /// The whole list, or why not. The source's secrets are open. Dropping the future ends the read.
+    fn read<'a>(&'a self, from: &'a RowSource) -> BoxFuture<'a, Result<RowList, String>>;
+}
+
+/// The sources of this build.
+pub struct RowSources {
+    exec: ExecList,
+    aws: Provider,
+    http: HttpClient,
+}
+
+impl RowSources {
+    /// With the commands that the operator listed, and this node's credentials of AWS.
+    pub fn new(exec: ExecList, aws: Provider) -> RowSources {
+        RowSources { exec, aws, http: HttpClient::new(Reach::Anywhere) }
+    }
+}
+
+impl RowReader for RowSources {
+    fn read<'a>(&'a self, from: &'a RowSource) -> BoxFuture<'a, Result<RowList, String>> {
+        match from {
+            RowSource::Postgres(from) => Box::pin(postgres::read(from)),
+            RowSource::DynamoDb(from) => Box::pin(dynamodb::read(from, &self.aws)),
+            #[cfg(feature = "mongodb")]
+            RowSource::MongoDb(from) => Box::pin(mongodb::read(from)),
+            #[cfg(not(feature = "mongodb"))]
+            RowSource::MongoDb(_) => Box::pin(std::future::ready(Err(
+                "this program was built without MongoDB; install a package, or build it with `--features mongodb`"
+                    .to_owned(),
+            ))),
+            RowSource::Http(from) => Box::pin(http::read(from, &self.http)),
+            RowSource::File(from) => Box::pin(file::read(from)),
+            RowSource::Exec(from) => Box::pin(async {
+                let printed = self.exec.output(&from.name, BYTES_MAX).await.map_err(|reason| reason.detail)?;
+                blocking(move || parse(&printed, RowFormat::Ndjson, "", "")).await
+            }),
+        }
+    }
+}
+
+/// Files may take long, and so does parsing 64 MiB: not on the threads of feeds.
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, String> + Send + 'static) -> Result<T, String> {
+    tokio::task::spawn_blocking(work).await.map_err(|error| error.to_string())?
+}
+
+async fn resolved(secret: &Secret) -> Result<String, String> {
+    let secret = secret.clone();
+    blocking(move || secret::resolve(&secret).map_err(|reason| reason.detail)).await
+}

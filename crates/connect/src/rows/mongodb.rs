@@ -1,0 +1,68 @@
+//! Documents of a collection of MongoDB.
+
+use std::time::Duration;
+
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use futures_util::TryStreamExt as _;
+use mongodb::{
+    Client,
+    bson::{Bson, Document, doc},
+    error::Error,
+    options::ClientOptions,
+};
+use serde_json::Value;
+use tenure_core::catalog::MongoDbRows;
+
+use super::{RowList, resolved};
+
+/// The driver's own 30 s are half of what a read may take.
+const FIND_SERVER_WITHIN: Duration = Duration::from_secs(10);
+
+pub(super) async fn read(from: &MongoDbRows) -> Result<RowList, String> {
+    // The driver's complaints quote parts of the string, which may be parts of its password.
+    let unusable = |_| {
+        "the url is not mongodb://USER:PASSWORD@HOST/DATABASE with known options and an encoded password, or its \
+         mongodb+srv name is not found"
+    };
+    let mut options = ClientOptions::parse(resolved(&from.url).await?).await.map_err(unusable)?;
+    options.server_selection_timeout.get_or_insert(FIND_SERVER_WITHIN);
+    options.app_name.get_or_insert_with(|| "tenure catalog".to_owned());
+    let of_url = options.default_database.clone();
+    let named = from.collection.split_once('.').or(of_url.as_deref().map(|database| (database, &*from.collection)));
+    let (database, name) = named.ok_or("the url names no database; write `collection: DATABASE.COLLECTION`")?;
+    let failed = |error: Error| format!("mongodb {database}.{name}: {}", error.kind);
+    let database = Client::with_options(options).map_err(failed)?.database(database);
+
+    let mut found = database.collection::<Document>(name).find(doc! {}).await.map_err(failed)?;
+    let (mut rows, mut is_empty) = (RowList::default(), true);
+    while let Some(document) = found.try_next().await.map_err(failed)? {
+        rows.push(&plain(document.into()))?;
+        is_empty = false;
+    }
+    // A collection that is not there is found empty, too.
+    let names = database.list_collection_names().authorized_collections(true);
+    if is_empty && !names.await.map_err(failed)?.iter().any(|known| known == name) {
+        return Err(format!("the database {} has no collection {name:?}", database.name()));
+    }
+    Ok(rows)
+}
+
+/// Ids, decimals and times become the text that people know them by.
+fn plain(value: Bson) -> Value {
+    match value {
+        Bson::Document(members) => members.into_iter().map(|(name, value)| (name, plain(value))).collect(),
+        Bson::Array(items) => items.into_iter().map(plain).collect(),
+        Bson::String(text) => text.into(),
+        Bson::Boolean(truth) => truth.into(),
+        Bson::Int32(number) => number.into(),
+        Bson::Int64(number) => number.into(),
+        // JavaScript stores every number so, and a port must not become 9001.0.
+        Bson::Double(number) if number.fract() == 0.0 && number.abs() < 2_f64.powi(53) => (number as i64).into(),
+        Bson::Double(number) => number.into(),
+        Bson::Decimal128(number) => number.to_string().into(),
+        Bson::ObjectId(id) => id.to_hex().into(),
+        Bson::DateTime(time) => time.try_to_rfc3339_string().ok().into(),
+        Bson::Binary(it) => it.to_uuid().map_or_else(|_| BASE64_STANDARD.encode(&it.bytes), |id| id.to_string()).into(),
+        _ => Value::Null,
+    }
+}

@@ -1,0 +1,86 @@
+//! Sealed secrets are opened at the last moment: when a source or a sink is. No pipeline and no report has them.
+
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use tenure_core::{
+    flow::{
+        Document, Reason, Spec,
+        spec::{HasSecrets, Secret},
+    },
+    id::FlowId,
+};
+
+use crate::{
+    connectors::{Looked, SinkOpener},
+    keyring::{self, KeySource},
+    record::Position,
+    sink::FlowSink,
+    source::{Opener, Source},
+};
+
+/// Sources or sinks that are given their flows with open secrets.
+pub struct Unsealing<T> {
+    inner: Arc<T>,
+    keys: Arc<dyn KeySource>,
+}
+
+impl<T> Unsealing<T> {
+    /// Stands before `inner`.
+    pub fn before(inner: T, keys: Arc<dyn KeySource>) -> Arc<Unsealing<T>> {
+        Arc::new(Unsealing { inner: Arc::new(inner), keys })
+    }
+}
+
+async fn opened(spec: Arc<Spec>, keys: &dyn KeySource) -> Result<Arc<Spec>, Reason> {
+    if !spec.has_secret(Secret::is_sealed) {
+        return Ok(spec);
+    }
+    Box::pin(keyring::opened(Spec::clone(&spec), keys)).await.map(Arc::new)
+}
+
+/// A flow can be fenced off, and so stopped, without the secrets of its source.
+async fn with_open_sink(spec: Arc<Spec>, keys: &dyn KeySource) -> Result<Arc<Spec>, Reason> {
+    if spec.sink.has_secret(Secret::is_sealed) { opened(spec, keys).await } else { Ok(spec) }
+}
+
+impl<T: Opener + 'static> Opener for Unsealing<T> {
+    fn room(&self) -> Result<(), Reason> {
+        self.inner.room()
+    }
+
+    fn hurdle(&self, document: &Document) -> Option<Reason> {
+        self.inner.hurdle(document)
+    }
+
+    fn open(
+        &self,
+        spec: &Arc<Spec>,
+        position: Option<&Position>,
+    ) -> BoxFuture<'static, Result<Box<dyn Source>, Reason>> {
+        let (inner, keys, spec, position) = (self.inner.clone(), self.keys.clone(), spec.clone(), position.cloned());
+        Box::pin(async move { inner.open(&opened(spec, &*keys).await?, position.as_ref()).await })
+    }
+}
+
+impl<T: SinkOpener + 'static> SinkOpener for Unsealing<T> {
+    fn open(&self, spec: Arc<Spec>) -> BoxFuture<'static, Result<Arc<dyn FlowSink>, Reason>> {
+        let (inner, keys) = (self.inner.clone(), self.keys.clone());
+        Box::pin(async move { inner.open(with_open_sink(spec, &*keys).await?).await })
+    }
+
+    fn look(&self, flows: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, Looked> {
+        let (inner, keys) = (self.inner.clone(), self.keys.clone());
+        Box::pin(async move {
+            let (mut open, mut looked) = (Vec::new(), Looked::new());
+            for (flow, spec) in flows {
+                match with_open_sink(spec, &*keys).await {
+                    Ok(spec) => open.push((flow, spec)),
+                    Err(reason) => drop(looked.insert(flow, Err(reason))),
+                }
+            }
+            looked.extend(inner.look(open).await);
+            looked
+        })
+    }
+}

@@ -1,0 +1,181 @@
+//! One catalog under one office: when it is read, which read counts, and what is told of it.
+
+use std::{sync::Arc, time::Duration};
+
+use super::{Case, Effect, Input, ReaderId};
+use crate::{
+    catalog::{
+        BadRow, Catalog, CatalogStatus, HeldFlows, ListDigest, Listing, Owner, Survey, removals::Removals,
+        status::NAMED_MAX, waves::TOLD_AFTER,
+    },
+    cluster_state::Stored,
+    coordinator::{BatchResult, Office},
+    id::Revision,
+    moment::Moment,
+    release::unread_catalogs,
+};
+
+/// The pause after a commit that did not happen, or perhaps not.
+const RETRY: Duration = Duration::from_millis(500);
+/// The status is told so often, and after each read.
+const TELL_EVERY: Duration = Duration::from_secs(1);
+/// A read that failed is repeated after this at the latest, however long `every` is.
+const READ_AGAIN: Duration = Duration::from_secs(30);
+
+#[derive(Debug)]
+pub(super) struct Reader {
+    pub(super) id: ReaderId,
+    pub(super) office: Office,
+    pub(super) generation: Revision,
+    pub(super) owner: Owner,
+    /// What is left to do of the last read that counted.
+    pub(super) survey: Survey,
+    pub(super) removals: Removals,
+    /// When that read ended.
+    pub(super) read_at: Option<Moment>,
+    /// Since when this reader has seen the last wave written.
+    pub(super) wave_at: Option<Moment>,
+    /// When the present hour of removals began.
+    pub(super) hour_at: Moment,
+    reading: Reading,
+    writing: Writing,
+    /// The number of reads that people had asked for when the last one began, and when the last that has ended did.
+    asked: u64,
+    answered: Option<u64>,
+    error: Option<String>,
+    tell_at: Moment,
+}
+
+#[derive(Debug)]
+enum Reading {
+    Next(Moment),
+    UnderWay,
+    /// It is compared with the flows once no commit is under way.
+    Ended(Result<Listing, String>),
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Writing {
+    Next(Moment),
+    UnderWay,
+    /// The cluster state does not show the commit yet.
+    Done(Revision),
+}
+
+impl Reader {
+    pub(super) fn new(id: ReaderId, now: Moment, office: Office, catalog: &Stored<Arc<Catalog>>) -> Reader {
+        Reader {
+            id,
+            office,
+            generation: catalog.modified,
+            owner: catalog.owner(),
+            survey: Survey::default(),
+            removals: Removals::default(),
+            read_at: None,
+            wave_at: None,
+            hour_at: now,
+            reading: Reading::Next(now),
+            writing: Writing::Next(now),
+            asked: 0,
+            answered: None,
+            error: None,
+            tell_at: now,
+        }
+    }
+
+    pub(super) fn awaits(&self) -> Option<Revision> {
+        if let Writing::Done(at) = self.writing { Some(at) } else { None }
+    }
+
+    pub(super) fn hear(&mut self, now: Moment, input: Input) {
+        match input {
+            Input::Tick => (),
+            Input::Read(_, read) => self.reading = Reading::Ended(read),
+            Input::Answer(_, BatchResult::Done(at)) => self.writing = Writing::Done(at),
+            // The guards make it harmless to decide the same again.
+            Input::Answer(..) => self.writing = Writing::Next(now.after(RETRY)),
+            Input::Unwritable(_, row) => {
+                self.set_aside(row);
+                self.writing = Writing::Next(now);
+            }
+        }
+    }
+
+    pub(super) fn step(&mut self, case: Case<'_>, effects: &mut Vec<Effect>) {
+        let Case { now, known, catalog, sync } = case;
+        if self.awaits().is_some_and(|at| at <= known.at) {
+            self.writing = Writing::Next(now);
+        }
+        if let Writing::Next(at) = self.writing {
+            self.take_read(case);
+            // An older node would drop the owner of a flow that it writes, and cannot open a secret.
+            let may_write = at <= now && unread_catalogs(known.state.versions()).is_none();
+            if may_write && let Some(commit) = self.decide(case) {
+                self.writing = Writing::UnderWay;
+                effects.push(Effect::Commit(self.id, commit));
+            }
+        }
+        if !catalog.value.forget && matches!(self.reading, Reading::Next(at) if at <= now || sync.asked != self.asked) {
+            (self.reading, self.asked) = (Reading::UnderWay, sync.asked);
+            effects.push(Effect::Read(self.id, Arc::clone(&catalog.value)));
+        }
+        if self.tell_at <= now {
+            self.tell_at = now.after(TELL_EVERY);
+            effects.push(Effect::Tell(self.status(case)));
+        }
+    }
+
+    fn set_aside(&mut self, row: BadRow) {
+        if let Some(id) = &row.flow {
+            self.survey.new.remove(id);
+            self.survey.changed.remove(id);
+        }
+        self.survey.bad.push(row);
+    }
+
+    fn take_read(&mut self, Case { now, known, catalog, .. }: Case<'_>) {
+        let document = &catalog.value.document;
+        let read = match std::mem::replace(&mut self.reading, Reading::Next(now.after(document.every.0))) {
+            Reading::Ended(read) => read,
+            other @ (Reading::Next(_) | Reading::UnderWay) => return self.reading = other,
+        };
+        (self.answered, self.tell_at) = (Some(self.asked), now);
+        let survey = match read {
+            Ok(listing) => Survey::of(listing, &self.owner, document.adopt, known.state),
+            Err(why) => {
+                self.reading = Reading::Next(now.after(document.every.0.min(READ_AGAIN)));
+                return self.error = Some(why);
+            }
+        };
+        self.error = survey.refusal();
+        if self.error.is_some() {
+            return self.survey.bad = survey.bad;
+        }
+        self.removals.read(now, &survey, document.removals);
+        (self.survey, self.read_at) = (survey, Some(now));
+    }
+
+    fn status(&self, Case { now, known, catalog, sync }: Case<'_>) -> CatalogStatus {
+        let is_late = !self.survey.changed.is_empty() && self.wave_at.is_some_and(|at| now.since(at) >= TOLD_AFTER);
+        let failed_wave = sync.wave.as_ref().filter(|_| is_late).and_then(|wave| {
+            wave.failed(known.activity).map(|down| HeldFlows::new(&down, ListDigest::of(&wave.flows)))
+        });
+        let older = unread_catalogs(known.state.versions()).map(|unread| unread.to_string());
+        CatalogStatus {
+            catalog: self.owner.catalog.clone(),
+            office: self.office.created(),
+            generation: self.generation,
+            answered: self.answered,
+            read_age_ms: self.read_at.map(|at| now.since(at).as_millis() as u64),
+            error: older.or_else(|| self.error.clone()),
+            rows: self.survey.rows,
+            bad_rows: self.survey.bad.len(),
+            bad: self.survey.bad.iter().take(NAMED_MAX).cloned().collect(),
+            to_create: self.survey.new.len(),
+            to_change: self.survey.changed.len(),
+            missing: self.removals.missing(),
+            held_removals: self.removals.held(sync, catalog.value.document.removals),
+            failed_wave,
+        }
+    }
+}

@@ -1,0 +1,59 @@
+//! What the reader of a catalog tells the servers. It is never stored.
+
+use serde::{Deserialize, Serialize};
+
+use super::{BadRow, ListDigest};
+use crate::id::{CatalogName, FlowId, Revision};
+
+/// So many bad rows and held flows are named.
+pub(super) const NAMED_MAX: usize = 1000;
+
+/// How a catalog is doing.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct CatalogStatus {
+    /// Which.
+    pub catalog: CatalogName,
+    /// When its reader was elected; a later one's word counts.
+    pub office: Revision,
+    /// The revision of the catalog's record that is read.
+    pub generation: Revision,
+    /// Up to which number the reads that people asked for have ended; none before the first read has.
+    pub answered: Option<u64>,
+    /// How long ago the last read ended that counted, in milliseconds.
+    pub read_age_ms: Option<u64>,
+    /// Why the last read did not count.
+    pub error: Option<String>,
+    /// How many rows the last read had that counted.
+    pub rows: usize,
+    /// How many rows were bad in the last whole read.
+    pub bad_rows: usize,
+    /// The first of them.
+    pub bad: Vec<BadRow>,
+    /// Rows whose flows are still to be created.
+    pub to_create: usize,
+    /// Flows that are still to be changed.
+    pub to_change: usize,
+    /// Flows without a row.
+    pub missing: usize,
+    /// Removals that wait for a person.
+    pub held_removals: Option<HeldFlows>,
+    /// The flows of the last wave that do not run, and so hold further changes.
+    pub failed_wave: Option<HeldFlows>,
+}
+
+/// Flows that a person has to look at.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct HeldFlows {
+    /// How many.
+    pub count: usize,
+    /// The first of them.
+    pub flows: Vec<FlowId>,
+    /// What the person approves.
+    pub digest: ListDigest,
+}
+
+impl HeldFlows {
+    pub(super) fn new(flows: &[FlowId], digest: ListDigest) -> HeldFlows {
+        HeldFlows { count: flows.len(), flows: flows.iter().take(NAMED_MAX).cloned().collect(), digest }
+    }
+}

@@ -1,0 +1,73 @@
+//! A flow document that is not filled in yet, and so has no types.
+
+use indexmap::IndexMap;
+use serde::{Deserialize, Serialize};
+
+use crate::flow::spec::{HasSecrets, Sealed, Secret, Value};
+
+/// Where a flow document has secrets; `*` is any key.
+const SECRET_PLACES: [&[&str]; 3] = [&["params", "*"], &["source", "*", "headers", "*"], &["sink", "*", "url"]];
+
+/// A template, or a part of one. Keys keep their order: it is that of a table's columns.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum TemplateValue {
+    /// A value without parts.
+    Scalar(Value),
+    /// A list.
+    List(Vec<TemplateValue>),
+    /// A mapping.
+    Map(IndexMap<String, TemplateValue>),
+}
+
+impl TemplateValue {
+    /// What a mapping has under that key.
+    pub fn get(&self, key: &str) -> Option<&TemplateValue> {
+        if let TemplateValue::Map(entries) = self { entries.get(key) } else { None }
+    }
+
+    fn change_at(&mut self, place: &[&str], change: &mut dyn FnMut(&mut Secret)) {
+        let TemplateValue::Map(entries) = self else { return };
+        if let [first, rest @ ..] = place {
+            let within = entries.iter_mut().filter(|(key, _)| *first == "*" || first == key);
+            return within.for_each(|(_, value)| value.change_at(rest, change));
+        }
+        let Some((key, TemplateValue::Scalar(Value::Text(text)))) = entries.first() else { return };
+        let mut secret = match key.as_str() {
+            "value" => Secret::Value(text.clone()),
+            "sealed" => Secret::Sealed(Sealed(text.clone())),
+            _ => return,
+        };
+        change(&mut secret);
+        let (key, text) = match secret {
+            Secret::Env(name) => ("env", name),
+            Secret::File(path) => ("file", path),
+            Secret::Value(text) => ("value", text),
+            Secret::Sealed(Sealed(text)) => ("sealed", text),
+        };
+        *entries = IndexMap::from([(key.to_owned(), TemplateValue::Scalar(Value::Text(text)))]);
+    }
+}
+
+impl HasSecrets for TemplateValue {
+    fn change_secrets(&mut self, change: &mut dyn FnMut(&mut Secret)) {
+        SECRET_PLACES.iter().for_each(|place| self.change_at(place, change));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::flow::Document;
+
+    #[test]
+    fn a_template_has_its_secrets_where_a_flow_has_them() {
+        let text = r#"{"id": "a", "labels": {"value": "shown"}, "params": {"key": {"value": "MARKER"}},
+            "source": {"websocket": {"url": "ws://h/", "headers": {"x-key": {"value": "MARKER"}}}},
+            "codec": {"lines": {}}, "sink": {"postgres": {"url": {"value": "MARKER"}, "table": "t"}}}"#;
+        let flow: Document = serde_json::from_str(text).unwrap();
+        let shown = serde_json::to_value(serde_json::from_str::<TemplateValue>(text).unwrap().hidden()).unwrap();
+        assert_eq!(shown, serde_json::to_value(flow.hidden()).unwrap());
+        assert!(!format!("{shown} {flow:?}").contains("MARKER") && shown["labels"]["value"] == "shown");
+    }
+}

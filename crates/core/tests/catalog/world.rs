@@ -1,0 +1,205 @@
+//! A store, a source and flows that do at once what they are told. A flow runs unless its port is 2.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use serde_json::json;
+use tenure_core::{
+    catalog::{
+        Activity, BadRow, Catalog, CatalogStatus, CatalogSync, Listing,
+        reconciler::{CatalogCommit, Effect, Input, Knowledge, Reconciler},
+    },
+    cluster_state::{ClusterState, CoordinatorRecord, Stored},
+    coordinator::BatchResult,
+    flow::{Document, spec::Span},
+    id::{CatalogName, FlowId, NodeName, Revision, SessionId},
+    moment::Moment,
+    record::{Desired, Flow},
+};
+
+pub(crate) struct World {
+    machine: Reconciler,
+    state: ClusterState,
+    at: Revision,
+    now: Moment,
+    /// A row is its port, `bad`, `nameless`, or `PORT+LABEL`.
+    rows: BTreeMap<u32, String>,
+    fails: bool,
+    /// The reader dies right after its next commit.
+    is_doomed: bool,
+    status: Option<CatalogStatus>,
+    said: Vec<String>,
+}
+
+fn me() -> NodeName {
+    NodeName::new("n1").unwrap()
+}
+
+fn name() -> CatalogName {
+    CatalogName::new("c").unwrap()
+}
+
+fn id(number: u32) -> FlowId {
+    FlowId::new(&format!("f{number:03}")).unwrap()
+}
+
+fn document(number: u32, row: &str) -> Document {
+    let (port, label) = row.split_once('+').unwrap_or((row, ""));
+    let source = json!({ "tcp": { "address": format!("h:{port}") } });
+    let flow = json!({ "id": id(number), "labels": { "l": label }, "source": source, "codec": { "lines": {} }, "sink": { "stdout": {} } });
+    serde_json::from_value(flow).unwrap()
+}
+
+/// `3`, or `3-7`.
+fn numbers(text: &str) -> impl Iterator<Item = u32> {
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    first.parse().unwrap()..=last.parse().unwrap()
+}
+
+fn told(flows: &[FlowId]) -> String {
+    match flows {
+        [first, .., last] => format!("{} flows, {first} to {last}", flows.len()),
+        _ => format!("{flows:?}"),
+    }
+}
+
+impl World {
+    pub(crate) fn new() -> World {
+        let office = Stored::fresh(CoordinatorRecord { node: me(), session: SessionId(1) }, Revision(1));
+        World {
+            machine: Reconciler::new(me()),
+            state: ClusterState { office: Some(office), ..ClusterState::default() },
+            at: Revision(1),
+            now: Moment(0),
+            rows: BTreeMap::new(),
+            fails: false,
+            is_doomed: false,
+            status: None,
+            said: Vec::new(),
+        }
+    }
+
+    pub(crate) fn command(&mut self, command: &str) -> Vec<String> {
+        self.at.0 += 1;
+        match command.split_whitespace().collect::<Vec<_>>()[..] {
+            ["apply", every, after, most, ref more @ ..] => {
+                let document = json!({
+                    "catalog": "c", "from": { "exec": { "name": "x" } }, "every": every, "flow": {},
+                    "removals": { "after": after, "most": most }, "adopt": more == ["adopt"],
+                });
+                self.put_catalog(Catalog { document: serde_json::from_value(document).unwrap(), forget: false });
+            }
+            ["rm"] => drop((self.state.catalogs.remove(&name()), self.state.syncs.remove(&name()))),
+            ["rm", "with-flows"] => {
+                self.put_catalog(Catalog { forget: true, ..Catalog::clone(&self.state.catalogs[&name()].value) })
+            }
+            ["rows", which, "gone"] => numbers(which).for_each(|number| drop(self.rows.remove(&number))),
+            ["rows", which, row] => self.rows.extend(numbers(which).map(|number| (number, row.to_owned()))),
+            ["source", how] => self.fails = how == "fails",
+            ["by-hand", which] => numbers(which).for_each(|number| self.put_flow(Flow::new(document(number, "9")))),
+            ["suspend", which] => numbers(which).for_each(|number| {
+                self.put_flow(Flow {
+                    desired: Desired::Suspended,
+                    ..Flow::clone(&self.state.flows[&id(number)].value)
+                });
+            }),
+            ["approve"] => self.sync().approved = Some(self.status.clone().unwrap().held_removals.unwrap().digest),
+            ["read"] => self.sync().asked += 1,
+            ["crash"] => self.machine = Reconciler::new(me()),
+            ["crash", "after", "a", "commit"] => self.is_doomed = true,
+            ["wait", span] => (0..span.parse::<Span>().unwrap().0.as_secs()).for_each(|_| {
+                self.now.0 += 1000;
+                self.step(Input::Tick);
+            }),
+            ["show"] => self.show(),
+            _ => panic!("no such command: {command}"),
+        }
+        std::mem::take(&mut self.said)
+    }
+
+    fn sync(&mut self) -> &mut CatalogSync {
+        &mut self.state.syncs.entry(name()).or_insert_with(|| Stored::fresh(CatalogSync::default(), self.at)).value
+    }
+
+    fn put_catalog(&mut self, catalog: Catalog) {
+        let created = self.state.catalogs.get(&name()).map_or(self.at, |there| there.created);
+        self.state.catalogs.insert(name(), Stored { value: Arc::new(catalog), created, modified: self.at });
+        self.sync();
+    }
+
+    fn put_flow(&mut self, flow: Flow) {
+        self.state.flows.insert(flow.document.id.clone(), Stored::fresh(Arc::new(flow), self.at));
+    }
+
+    fn step(&mut self, input: Input) {
+        let runs =
+            |flow: &Flow| flow.desired == Desired::Run && flow.document.source.tcp.as_ref().unwrap().address != "h:2";
+        let activity = |id: &FlowId| match self.state.flows.get(id) {
+            Some(flow) if runs(&flow.value) => Activity::Steady,
+            _ => Activity::Idle,
+        };
+        let known = Knowledge { state: &self.state, at: self.at, session: Some(SessionId(1)), activity: &activity };
+        let mut answers = Vec::new();
+        for effect in self.machine.step(self.now, known, input) {
+            match effect {
+                Effect::Read(reader, _) => answers.push(Input::Read(reader, self.listing())),
+                Effect::Tell(status) => self.status = Some(status),
+                Effect::Commit(reader, commit) => {
+                    self.commit(commit);
+                    if std::mem::take(&mut self.is_doomed) {
+                        return self.machine = Reconciler::new(me());
+                    }
+                    answers.push(Input::Answer(reader, BatchResult::Done(self.at)));
+                }
+            }
+        }
+        answers.into_iter().for_each(|answer| self.step(answer));
+    }
+
+    fn listing(&self) -> Result<Listing, String> {
+        let mut listing = Listing::default();
+        for (number, row) in &self.rows {
+            listing.add(match row.as_str() {
+                "bad" | "nameless" => Err(BadRow { flow: (row == "bad").then(|| id(*number)), why: row.clone() }),
+                row => Ok(document(*number, row)),
+            });
+        }
+        if self.fails { Err("the source fails".to_owned()) } else { Ok(listing) }
+    }
+
+    fn commit(&mut self, CatalogCommit { owner, put, remove, sync, .. }: CatalogCommit) {
+        self.at.0 += 1;
+        let ids: Vec<FlowId> = put.iter().map(|document| document.id.clone()).collect();
+        let flows = [("put", &ids), ("remove", &remove)].into_iter().filter(|(_, flows)| !flows.is_empty());
+        let mut parts: Vec<String> = flows.map(|(verb, flows)| format!("{verb} {}", told(flows))).collect();
+        for document in put {
+            let desired = self.state.flows.get(&document.id).map_or(Desired::Run, |flow| flow.value.desired);
+            self.put_flow(Flow { owner: Some(owner.clone()), desired, ..Flow::new(document) });
+        }
+        remove.iter().for_each(|id| drop(self.state.flows.remove(id)));
+        match sync {
+            Some(new) => {
+                let old = std::mem::replace(self.sync(), new.clone());
+                let (before, now): (usize, usize) = (old.removed.iter().sum(), new.removed.iter().sum());
+                parts.extend((before != now).then(|| format!("{now} removed within a day")));
+                parts.extend(
+                    (old.approved.is_some() && new.approved.is_none()).then(|| "no approval is left".to_owned()),
+                );
+                let wave =
+                    new.wave.as_ref().map_or("waves are over".to_owned(), |it| format!("a wave of {}", it.flows.len()));
+                parts.extend((old.wave != new.wave).then_some(wave));
+                parts.extend((old == new && parts.is_empty()).then(|| "a commit of nothing".to_owned()));
+            }
+            None => parts.push(format!("the catalog goes: {}", self.state.catalogs.remove(&name()).is_some())),
+        }
+        self.said.extend((!parts.is_empty()).then(|| format!("{}s: {}", self.now.0 / 1000, parts.join("; "))));
+    }
+
+    fn show(&mut self) {
+        let CatalogStatus { rows, bad, to_change, missing, error, held_removals, failed_wave, .. } =
+            self.status.clone().unwrap();
+        self.said.push(format!("{rows} rows, {} bad, {to_change} to change, {missing} missing", bad.len()));
+        self.said.extend(error.into_iter().chain(bad.first().map(|row| format!("{:?}: {}", row.flow, row.why))));
+        self.said.extend(held_removals.map(|held| format!("held as {}: {}", held.digest, told(&held.flows))));
+        self.said.extend(failed_wave.map(|held| format!("the wave has failed: {}", told(&held.flows))));
+    }
+}

@@ -1,0 +1,115 @@
+//! Catalogs: lists of feeds that the cluster reads by itself.
+
+use axum::{Json, body::Body, extract::State, http::StatusCode};
+use serde::Deserialize;
+use tenure_core::id::CatalogName;
+use utoipa::{IntoParams, ToSchema};
+
+use super::{
+    Shared,
+    backend::{ApplyEffect, CatalogChange, Refusal},
+    bulk::ApplyQuery,
+    problem::{Problem, ProblemView},
+    request::{self, Params, Path},
+    views::{CatalogLine, CatalogOutcomeView, CatalogPage, CatalogView},
+};
+use crate::documents;
+
+type Outcome = Result<Json<CatalogOutcomeView>, Problem>;
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(super) struct RemoveQuery {
+    /// Remove its flows, too.
+    #[serde(default)]
+    with_flows: bool,
+}
+
+/// What a person approves.
+#[derive(Default, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Approval {
+    /// The `digest` of the catalog's `removals`, or of its `failed_wave`.
+    digest: String,
+}
+
+/// All catalogs, and how they are doing.
+#[utoipa::path(get, path = "/v1/catalogs", tag = "catalogs", operation_id = "list_catalogs", responses((status = 200, body = CatalogPage)))]
+pub(super) async fn list(State(app): State<Shared>) -> Json<CatalogPage> {
+    let snapshot = app.backend.read_model().snapshot();
+    Json(CatalogPage { revision: snapshot.revision().0, catalogs: CatalogLine::all(&snapshot, app.backend.now()) })
+}
+
+/// One catalog, with its bad rows and what it holds.
+#[utoipa::path(get, path = "/v1/catalogs/{name}", tag = "catalogs", operation_id = "show_catalog", params(("name" = String, Path)),
+    responses((status = 200, body = CatalogView), (status = 404, body = ProblemView)))]
+pub(super) async fn show(State(app): State<Shared>, Path(name): Path<String>) -> Result<Json<CatalogView>, Problem> {
+    let view = CatalogView::of(&app.backend.read_model().snapshot(), &named(&name)?, app.backend.now());
+    Ok(Json(view.ok_or(Refusal::NotFound { what: "catalog", name })?))
+}
+
+/// Creates or replaces a catalog; its list is read right afterwards. A dry run reads it on the server that answers.
+#[utoipa::path(put, path = "/v1/catalogs/{name}", tag = "catalogs", operation_id = "put_catalog", params(("name" = String, Path), ApplyQuery),
+    request_body(content = ref("#/components/schemas/Catalog")),
+    responses((status = 200, body = CatalogOutcomeView), (status = 201, body = CatalogOutcomeView), (status = 409, body = ProblemView), (status = 422, body = ProblemView)))]
+pub(super) async fn put(
+    State(app): State<Shared>,
+    Path(name): Path<String>,
+    Params(query): Params<ApplyQuery>,
+    body: Body,
+) -> Result<(StatusCode, Json<CatalogOutcomeView>), Problem> {
+    let bytes = request::body(body).await?;
+    let document = documents::catalog_from_json("body", request::text(&bytes)?);
+    let document = document
+        .map_err(|mistakes| Problem::bad_document(&mistakes).hint("`tenure schema catalog` prints the schema"))?;
+    if document.catalog != named(&name)? {
+        let detail = format!("the path names catalog {name}, the document names {}", document.catalog);
+        return Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "id_mismatch", detail));
+    }
+    let (effect, revision, preview) = if query.dry_run {
+        let preview = app.backend.catalogs()?.check_catalog(document).await?;
+        (preview.effect, None, Some(preview.into()))
+    } else {
+        let (effect, revision) = app.backend.catalogs()?.apply_catalog(document).await?;
+        (effect, Some(revision.0), None)
+    };
+    let status = if effect == ApplyEffect::Created && !query.dry_run { StatusCode::CREATED } else { StatusCode::OK };
+    Ok((status, Json(CatalogOutcomeView { name, outcome: effect.as_str().to_owned(), revision, preview })))
+}
+
+/// Removes a catalog. Its flows stay, as nobody's, unless they are asked to go, too.
+#[utoipa::path(delete, path = "/v1/catalogs/{name}", tag = "catalogs", operation_id = "delete_catalog", params(("name" = String, Path), RemoveQuery),
+    responses((status = 200, body = CatalogOutcomeView), (status = 404, body = ProblemView)))]
+pub(super) async fn delete(
+    State(app): State<Shared>,
+    Path(name): Path<String>,
+    Params(RemoveQuery { with_flows }): Params<RemoveQuery>,
+) -> Outcome {
+    change(&app, name, CatalogChange::Remove { with_flows }, if with_flows { "removing" } else { "removed" }).await
+}
+
+/// Has the list read now. It does not wait for that: `awaits_read` of the catalog tells.
+#[utoipa::path(post, path = "/v1/catalogs/{name}/read", tag = "catalogs", operation_id = "read_catalog", params(("name" = String, Path)),
+    responses((status = 200, body = CatalogOutcomeView), (status = 404, body = ProblemView)))]
+pub(super) async fn read(State(app): State<Shared>, Path(name): Path<String>) -> Outcome {
+    change(&app, name, CatalogChange::Read, "asked").await
+}
+
+/// Lets held removals happen, or changes go on after a wave that failed.
+#[utoipa::path(post, path = "/v1/catalogs/{name}/approve", tag = "catalogs", operation_id = "approve_catalog", params(("name" = String, Path)),
+    request_body = Approval,
+    responses((status = 200, body = CatalogOutcomeView), (status = 404, body = ProblemView), (status = 409, body = ProblemView), (status = 422, body = ProblemView)))]
+pub(super) async fn approve(State(app): State<Shared>, Path(name): Path<String>, body: Body) -> Outcome {
+    let Approval { digest } = request::options(body).await?;
+    change(&app, name, CatalogChange::Approve(digest.parse().map_err(Refusal::Invalid)?), "approved").await
+}
+
+async fn change(app: &Shared, name: String, change: CatalogChange, outcome: &str) -> Outcome {
+    let revision = app.backend.catalogs()?.change_catalog(named(&name)?, change).await?;
+    Ok(Json(CatalogOutcomeView { name, outcome: outcome.to_owned(), revision: Some(revision.0), preview: None }))
+}
+
+fn named(given: &str) -> Result<CatalogName, Problem> {
+    CatalogName::new(given).map_err(|error| Problem::bad_name(&error))
+}

@@ -1,0 +1,103 @@
+//! Catalogs, as people read them.
+
+use std::time::Duration;
+
+use crate::{
+    api::views::{BadRowView, CatalogLine, CatalogView, HeldView, PreviewView},
+    cli::{
+        failure::Failure,
+        show::{self, count, printable},
+    },
+};
+
+/// So many flows and bad rows are named; `--output json` has more.
+const NAMED: usize = 20;
+
+pub(super) fn list(catalogs: &[CatalogLine]) -> Result<(), Failure> {
+    if catalogs.is_empty() {
+        return show::line("no catalogs; `tenure catalog --help` says how to bring one");
+    }
+    let mut table = show::table(&["NAME", "SOURCE", "READ", "ROWS", "RUNNING", "BAD", "HELD"]);
+    for line in catalogs {
+        let numbers = [line.rows, line.running, line.bad_rows].map(|number| number.to_string());
+        let words = [line.name.clone(), line.source.clone(), read(line)];
+        table.add_row(words.into_iter().chain(numbers).chain([show::or_dash(held(line))]).collect::<Vec<_>>());
+    }
+    show::print(&table)?;
+    let mut errors = catalogs.iter().filter_map(|line| Some((&line.name, line.error.as_ref()?)));
+    errors.try_for_each(|(name, why)| show::line(format!("{name}: {}", printable(why))))
+}
+
+pub(super) fn one(view: &CatalogView) -> Result<(), Failure> {
+    let line = &view.line;
+    let approve = |held: &HeldView| format!("tenure catalog approve {} {}", line.name, held.digest);
+    let mut facts = vec![
+        ("catalog", line.name.clone()),
+        ("source", line.source.clone()),
+        ("read", read(line)),
+        ("rows", summary(line)),
+        ("running", line.running.to_string()),
+    ];
+    facts.extend(line.error.iter().map(|why| ("error", format!("{}\nthe flows go on as they are", printable(why)))));
+    facts.extend(bad(&view.bad, NAMED));
+    facts.extend(view.removals.iter().map(|held| {
+        let what = format!("{} of {} flows have no row any more: {}", held.count, line.flows, some(&held.flows));
+        ("held", format!("{what}\nif that is right: {}", approve(held)))
+    }));
+    facts.extend(view.failed_wave.iter().map(|held| {
+        let what = format!("{}, because these flows of the last wave do not run", count(line.to_change, "change"));
+        let remedy = "`tenure flow why` says why; mend the template or the rows, or go on all the same";
+        ("held", format!("{what}: {}\n{remedy}: {}", some(&held.flows), approve(held)))
+    }));
+    show::facts(&facts)
+}
+
+pub(super) fn preview(preview: &PreviewView) -> Result<(), Failure> {
+    let lists = [("create", &preview.create), ("change", &preview.change), ("remove", &preview.remove)];
+    let mut facts: Vec<_> = lists.iter().filter(|(_, it)| !it.is_empty()).map(|(verb, it)| (*verb, some(it))).collect();
+    facts.extend(preview.samples.iter().map(|flow| ("flow", flow.to_string())));
+    facts.extend(bad(&preview.bad, usize::MAX));
+    show::facts(&facts)
+}
+
+pub(super) fn forecast(PreviewView { rows, create, change, remove, bad, .. }: &PreviewView) -> String {
+    let flows =
+        format!("{} to create, {} to change, {} to remove", count(create.len(), "flow"), change.len(), remove.len());
+    format!("{}, {flows}, {}", count(*rows, "row"), count(bad.len(), "bad row"))
+}
+
+pub(super) fn summary(line: &CatalogLine) -> String {
+    let mut parts = vec![count(line.rows, "row"), count(line.flows, "flow")];
+    let open = [(line.to_create, "to create"), (line.to_change, "to change"), (line.missing, "without a row")];
+    parts.extend(open.iter().filter(|(number, _)| *number > 0).map(|(number, what)| format!("{number} {what}")));
+    parts.extend((line.bad_rows > 0).then(|| count(line.bad_rows, "bad row")));
+    parts.join(", ")
+}
+
+fn read(line: &CatalogLine) -> String {
+    match line.read_age_ms {
+        _ if line.removing => "is being removed".to_owned(),
+        Some(age) => format!("{} ago", show::span(Duration::from_millis(age))),
+        None => "not yet".to_owned(),
+    }
+}
+
+fn held(line: &CatalogLine) -> Option<String> {
+    let both = [(line.held_removals, "removal"), (line.held_changes, "change")];
+    let held: Vec<String> = both.iter().filter(|(number, _)| *number > 0).map(|(n, what)| count(*n, what)).collect();
+    (!held.is_empty()).then(|| held.join(", "))
+}
+
+fn bad(rows: &[BadRowView], most: usize) -> Vec<(&'static str, String)> {
+    let told = |BadRowView { flow, why }: &BadRowView| match flow {
+        Some(flow) => ("bad", format!("{flow}: {}", printable(why))),
+        None => ("bad", format!("{}; no flow is removed while a row has no id", printable(why))),
+    };
+    let more = (rows.len() > most).then(|| ("bad", ".. `tenure catalog check FILE` names them all".to_owned()));
+    rows.iter().take(most).map(told).chain(more).collect()
+}
+
+fn some(flows: &[String]) -> String {
+    let more = if flows.len() > NAMED { ", .." } else { "" };
+    format!("{}{more}", flows[..flows.len().min(NAMED)].join(", "))
+}

@@ -1,0 +1,224 @@
+//! A catalog's template makes a flow document of a row. It is filled in value by value and never as text, so no row can
+//! add a key, and nothing needs quoting.
+
+mod place;
+mod row;
+mod slot;
+
+use std::collections::BTreeMap;
+
+use serde_json::value::RawValue;
+use tenure_core::{
+    catalog::{BadRow, CatalogDocument, TemplateValue},
+    flow::{
+        Document, Spec,
+        spec::{self, SpecProblem, Values},
+    },
+    id::FlowId,
+};
+
+use self::{
+    place::Place,
+    row::{Row, is_within},
+    slot::{Piece, Slot},
+};
+use super::{
+    checked, diagnosis,
+    location::{Fault, Spot},
+    tree::{Key, Node, Value},
+};
+
+/// So much is told of what is wrong with a row, in bytes: it may quote a long value.
+const WHY_MAX: usize = 400;
+
+/// A template that is ready for rows.
+#[derive(Debug)]
+pub struct Template {
+    /// The first one is the whole. A tree that is made of them has their numbers for lines, which leads a fault back
+    /// to its path.
+    parts: Vec<Part>,
+    only: BTreeMap<String, Values>,
+}
+
+#[derive(Debug)]
+struct Part {
+    path: String,
+    shape: Shape,
+}
+
+#[derive(Debug)]
+enum Shape {
+    Fixed(Value),
+    Slot(Slot),
+    List(Vec<usize>),
+    Map(Vec<(String, usize)>),
+}
+
+impl Template {
+    /// The template of a catalog whose secrets are open.
+    ///
+    /// # Errors
+    /// Columns stand where they may not.
+    pub fn new(catalog: &CatalogDocument) -> Result<Template, Vec<SpecProblem>> {
+        let (mut template, mut problems) = (Template { parts: Vec::new(), only: catalog.only.clone() }, Vec::new());
+        template.add(&catalog.flow, &[], &catalog.secrets, &mut problems);
+        if problems.is_empty() {
+            if template.id().is_none() {
+                problems.push(problem("id", "needs a column that tells rows apart, as in \"c.${feed_id}\""));
+            }
+            // With a slip of the pen there, the column that was meant would be stored in clear.
+            let used = || template.slots().flat_map(|(_, slot)| slot::columns(&slot.pieces));
+            for unused in catalog.secrets.iter().filter(|secret| !used().any(|column| is_within(column, secret))) {
+                let message = format!("the template has no column {unused}");
+                problems.push(SpecProblem { path: "secrets".to_owned(), message });
+            }
+        }
+        if problems.is_empty() { Ok(template) } else { Err(problems) }
+    }
+
+    /// What is wrong whatever the rows are, as far as a made-up row shows it.
+    pub(super) fn problems(&self) -> Vec<SpecProblem> {
+        let tree = match self.node(0, None) {
+            Ok(tree) => tree,
+            Err(fault) => return vec![problem(&self.parts[fault.spot.line].path, &fault.message)],
+        };
+        let is_of_rows = |path: &str| {
+            let within = |own: &str| own == path || own.strip_suffix(".at") == Some(path);
+            self.slots().any(|(own, slot)| slot.place != Place::Id && within(own))
+        };
+        let problems = self.read(tree).err().unwrap_or_default().into_iter().filter(|it| !is_of_rows(&it.path));
+        problems.map(|it| problem(&it.path, &it.message)).collect()
+    }
+
+    /// The flow of the row with that number; none if `where` leaves the row out.
+    pub fn fill(&self, number: usize, json: &RawValue) -> Option<Result<Document, BadRow>> {
+        let row = Row::of(json);
+        let filled = row.as_ref().ok_or_else(|| "it has no columns".to_owned()).and_then(|row| self.flow(row));
+        let bad = |why: String| {
+            let flow = row.and_then(|row| FlowId::new(&self.id()?.fill(Some(&row)).ok()??).ok());
+            let why = &why[..why.floor_char_boundary(WHY_MAX)];
+            BadRow { why: if flow.is_some() { why.to_owned() } else { format!("row {number}: {why}") }, flow }
+        };
+        filled.map_err(bad).transpose()
+    }
+
+    fn flow(&self, row: &Row<'_>) -> Result<Option<Document>, String> {
+        for (column, values) in &self.only {
+            let text = row.get(column)?.map(|cell| cell.text);
+            let truth = text.as_deref().and_then(diagnosis::truth).map(|truth| truth.to_string());
+            if !values.include(text.as_deref()) && !truth.is_some_and(|truth| values.include(Some(&truth))) {
+                return Ok(None);
+            }
+        }
+        let tree = self.node(0, Some(row)).map_err(|fault| self.placed(fault).to_string())?;
+        let all = |problems: Vec<SpecProblem>| problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
+        Ok(Some(self.read(tree).map_err(all)?.into_document()))
+    }
+
+    fn read(&self, tree: Option<Node>) -> Result<Spec, Vec<SpecProblem>> {
+        let tree = tree.unwrap_or(Node { spot: spot(0), value: Value::Null });
+        checked(diagnosis::read(&tree).map_err(|fault| vec![self.placed(fault)])?)
+    }
+
+    fn placed(&self, Fault { spot, message }: Fault) -> SpecProblem {
+        SpecProblem { path: self.parts[spot.line].path.clone(), message }
+    }
+
+    /// The tree of a part; none if it is left out.
+    fn node(&self, part: usize, row: Option<&Row<'_>>) -> Result<Option<Node>, Fault> {
+        let here = spot(part);
+        let entry = |name: &str, node: Node| (Key { name: name.to_owned(), spot: node.spot }, node);
+        let value = match &self.parts[part].shape {
+            Shape::Fixed(value) => value.clone(),
+            Shape::List(items) => Value::List(
+                items.iter().filter_map(|item| self.node(*item, row).transpose()).collect::<Result<_, _>>()?,
+            ),
+            Shape::Map(entries) => {
+                let mut filled = Vec::with_capacity(entries.len());
+                for (name, part) in entries {
+                    filled.extend(self.node(*part, row)?.map(|node| entry(name, node)));
+                }
+                Value::Map(filled)
+            }
+            Shape::Slot(slot) => match slot.fill(row).map_err(|message| Fault { spot: here, message })? {
+                None => return Ok(None),
+                Some(text) if slot.place == Place::Param => {
+                    let kind = if slot.is_secret { "value" } else { "text" };
+                    Value::Map(vec![entry(kind, Node { spot: here, value: Value::Text(text) })])
+                }
+                Some(text) => Value::Untyped(text),
+            },
+        };
+        Ok(Some(Node { spot: here, value }))
+    }
+
+    fn slots(&self) -> impl Iterator<Item = (&str, &Slot)> {
+        self.parts.iter().filter_map(|part| match &part.shape {
+            Shape::Slot(slot) => Some((part.path.as_str(), slot)),
+            Shape::Fixed(_) | Shape::List(_) | Shape::Map(_) => None,
+        })
+    }
+
+    fn id(&self) -> Option<&Slot> {
+        self.slots().map(|(_, slot)| slot).find(|slot| slot.place == Place::Id)
+    }
+
+    /// Adds the part at that path with all that is in it, and gives its number.
+    fn add(&mut self, value: &TemplateValue, path: &[&str], secrets: &[String], wrong: &mut Vec<SpecProblem>) -> usize {
+        let (number, name) = (self.parts.len(), path.join("."));
+        if path.last().is_some_and(|key| key.contains("${")) {
+            wrong.push(problem(&name, "a key takes no column"));
+        }
+        self.parts.push(Part { path: name.clone(), shape: Shape::Fixed(Value::Null) });
+        let mut inner = |key: &str, value| self.add(value, &[path, &[key]].concat(), secrets, wrong);
+        let shape = match value {
+            TemplateValue::Map(all) => {
+                Ok(Shape::Map(all.iter().map(|(key, it)| (key.clone(), inner(key, it))).collect()))
+            }
+            TemplateValue::List(all) => {
+                Ok(Shape::List(all.iter().zip(0..).map(|(it, at)| inner(&format!("{at}"), it)).collect()))
+            }
+            TemplateValue::Scalar(scalar) => shape_of(scalar, path, secrets),
+        };
+        match shape {
+            Ok(shape) => self.parts[number].shape = shape,
+            Err(why) => wrong.push(problem(&name, &why)),
+        }
+        number
+    }
+}
+
+fn shape_of(scalar: &spec::Value, path: &[&str], secrets: &[String]) -> Result<Shape, String> {
+    let pieces = match scalar {
+        spec::Value::Text(text) => slot::pieces(text)?,
+        spec::Value::Null => return Ok(Shape::Fixed(Value::Null)),
+        spec::Value::Bool(truth) => return Ok(Shape::Fixed(Value::Bool(*truth))),
+        spec::Value::Number(number) => {
+            let whole = number.as_u64().map(Value::Uint).or(number.as_i64().map(Value::Int));
+            return Ok(Shape::Fixed(whole.or(number.as_f64().map(Value::Float)).unwrap_or(Value::Null)));
+        }
+    };
+    if let [Piece::Text(text)] = pieces.as_slice() {
+        return Ok(Shape::Fixed(Value::Text(text.clone())));
+    }
+    let place = Place::of(path)?;
+    let secret = slot::columns(&pieces).find(|column| secrets.iter().any(|secret| is_within(column, secret)));
+    if let (Some(column), Place::Id | Place::Plain) = (secret, place) {
+        return Err(format!(
+            "{column} is a secret, and would be shown here; it may stand in `params` and `{{ value: }}`"
+        ));
+    }
+    Ok(Shape::Slot(Slot { is_secret: secret.is_some(), pieces, place }))
+}
+
+fn spot(part: usize) -> Spot {
+    Spot { line: part, column: 1, width: 1 }
+}
+
+/// A problem of the catalog, at that path of its template.
+fn problem(path: &str, message: &str) -> SpecProblem {
+    SpecProblem { path: format!("flow.{path}").trim_end_matches('.').to_owned(), message: message.to_owned() }
+}
+
+#[cfg(test)]
+mod tests;

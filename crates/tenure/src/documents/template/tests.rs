@@ -1,0 +1,134 @@
+use serde_json::{Value, json};
+
+use super::*;
+use crate::documents::Gathered;
+
+/// A catalog whose template has these keys beside, or in the place of, the usual ones.
+fn catalog(keys: Value) -> Value {
+    let mut flow = json!({
+        "id": "c.${id}", "params": { "key": "${key|none}" }, "source": { "tcp": { "address": "${host|h}:${port|9001}" } },
+        "codec": { "lines": {} }, "sink": { "stdout": {} },
+    });
+    flow.as_object_mut().unwrap().extend(keys.as_object().unwrap().clone());
+    json!({ "catalog": "c", "from": { "file": { "path": "f" } }, "secrets": ["key"], "flow": flow })
+}
+
+fn filled(catalog: &Value, row: &str) -> Option<Result<Value, BadRow>> {
+    let read = Gathered::from_text("c.json", &catalog.to_string());
+    assert_eq!(read.mistakes, []);
+    let template = Template::new(&read.catalogs[0].document).unwrap();
+    template.fill(3, serde_json::from_str(row).unwrap()).map(|flow| flow.map(|flow| json!(flow)))
+}
+
+fn flow(keys: Value, row: &str) -> Value {
+    filled(&catalog(keys), row).unwrap().unwrap()
+}
+
+#[test]
+fn a_value_becomes_what_its_key_wants() {
+    let keys = json!({
+        "labels": { "n": "${n}", "zone": "${/place/zones/1}", "price": "$${n}" }, "placement": { "weight": "${w}" },
+        "source": { "tcp": { "address": "h:${port|9001}", "tls": "${tls}" } },
+        "supervision": { "freshness": "${freshness|null}" },
+    });
+    let row =
+        r#"{"ID": 123456789012345678901, "n": 7, "w": "3", "tls": "TRUE", "port": null, "place": {"zones": [1, 2]}}"#;
+    let flow = flow(keys, row);
+    assert_eq!(flow["id"], "c.123456789012345678901");
+    assert_eq!(flow["labels"], json!({ "n": "7", "zone": "2", "price": "${n}" }));
+    assert_eq!(flow["source"], json!({ "tcp": { "address": "h:9001", "tls": true } }));
+    assert_eq!((&flow["placement"]["weight"], &flow["supervision"]), (&json!(3), &Value::Null));
+}
+
+#[test]
+fn a_rows_parameter_is_a_secret_or_mere_text_and_the_templates_own_stays_as_written() {
+    let keys = json!({ "params": { "key": "Bearer ${KEY}", "feed": "${feed}", "own": "a=b&c" } });
+    let flow = flow(keys, r#"{"id": 1, "key": "k", "feed": "${key}&{key}"}"#);
+    let wanted = json!({ "key": { "value": "Bearer k" }, "feed": { "text": "${key}&{key}" }, "own": "a=b&c" });
+    assert_eq!(flow["params"], wanted);
+}
+
+#[test]
+fn a_bad_row_names_its_flow_and_what_is_wrong() {
+    for (row, flow, why) in [
+        (r#"{"id": 1, "port": 0}"#, Some("c.1"), "source.tcp.address: \"h:0\" is not host:port"),
+        (r#"{"id": 1, "key": "MARKER\nQUIT"}"#, Some("c.1"), "params.key: key holds a control character"),
+        (r#"{"id": 1, "key": {"env": "MARKER"}}"#, Some("c.1"), "params.key: key holds several values"),
+        (
+            r#"{"id": 1, "Host": "a", "HOST": "b"}"#,
+            Some("c.1"),
+            "source.tcp.address: host may be the column HOST or Host",
+        ),
+        (r#"{"host": "h"}"#, None, "row 3: id: the row has no id"),
+        (r#"{"id": 1e21}"#, None, "row 3: id: id is 1e21"),
+        (r#"{"id": "a b"}"#, None, "row 3: id: \"c.a b\" is not a flow id"),
+        ("7", None, "row 3: it has no columns"),
+    ] {
+        let bad = filled(&catalog(json!({})), row).unwrap().unwrap_err();
+        assert_eq!(bad.flow.as_ref().map(FlowId::as_str), flow);
+        assert!(bad.why.starts_with(why) && !bad.why.contains("MARKER"), "{}", bad.why);
+    }
+}
+
+#[test]
+fn where_knows_the_ways_in_which_truth_is_written() {
+    let mut catalog = catalog(json!({}));
+    catalog["where"] = json!({ "enabled": true });
+    let is_taken = |enabled: &str| filled(&catalog, &format!(r#"{{"id": 1, "enabled": {enabled}}}"#)).is_some();
+    assert!(["true", "\"TRUE\"", "\"t\"", "1", "\"Yes\""].into_iter().all(is_taken));
+    assert!(!["false", "\"FALSE\"", "0", "null", "\"later\""].into_iter().any(is_taken));
+}
+
+#[test]
+fn a_row_chooses_no_file_or_socket_by_a_connection_string() {
+    let sink = |url: &str| json!({ "sink": { "postgres": { "url": { "value": url }, "table": "t" } } });
+    let url = |template: &str, db: &str| {
+        let flow = filled(&catalog(sink(template)), &json!({ "id": 1, "db": db }).to_string()).unwrap().ok()?;
+        flow["sink"]["postgres"]["url"]["value"].as_str().map(str::to_owned)
+    };
+    assert_eq!(url("postgres://u@h/${db}", "d?sslkey=/k").unwrap(), "postgres://u@h/d%3Fsslkey%3D%2Fk");
+    assert_eq!(url("postgres://u@${db}/d", "/run/postgresql"), None);
+    assert!(url("${db}", "postgres://u:p@h:1/d?sslmode=verify-full").is_some());
+    for own in ["host=/run", "postgres:///d", "postgres://%2Frun/d@h", "postgres://h/d?sslmode=require&sslkey=/k"] {
+        assert_eq!(url("${db}", own), None, "{own}");
+    }
+}
+
+#[test]
+fn a_template_is_refused_with_its_place_before_any_row_is_read() {
+    let (sent, closed) = ("what is sent takes no column", "a row must not choose");
+    let tcp = |key: &str, value: Value| json!({ "source": { "tcp": { "address": "h:1", "tls": true, key: value } } });
+    let ws = |key: &str, value: Value| json!({ "source": { "websocket": { "url": "ws://h", key: value } } });
+    let column = |it: Value| json!({ "sink": { "sqlite": { "path": "f", "table": "t", "columns": { "c": it } } } });
+    for (keys, why) in [
+        (tcp("hello", json!("${x}")), sent),
+        (tcp("hello", json!([{ "send": "${x}" }])), sent),
+        (tcp("keepalive", json!({ "every": "1s", "send": "${x}" })), sent),
+        (tcp("answers", json!([{ "to": { "at": "/a" }, "send": "${x}" }])), sent),
+        (ws("url", json!("ws://h/${x}")), sent),
+        (ws("headers", json!({ "a": "${x}" })), sent),
+        (ws("headers", json!({ "${x}": "a" })), "a key takes no column"),
+        (ws("subprotocol", json!("${x}")), closed),
+        (tcp("tls_ca", json!("${x}")), closed),
+        (tcp("tls_cert", json!("${x}")), closed),
+        (ws("tls_key", json!("${x}")), closed),
+        (json!({ "source": { "exec": { "name": "${x}" } } }), closed),
+        (json!({ "params": { "key": { "env": "${x}" } } }), closed),
+        (json!({ "params": { "key": { "file": "${x}" } } }), closed),
+        (json!({ "sink": { "sqlite": { "path": "${x}", "table": "t" } } }), closed),
+        (column(json!({ "param": "${x}" })), closed),
+        (column(json!({ "at": "/a", "type": "${x}" })), closed),
+        (column(json!({ "param": "key" })), "flow.sink.sqlite.columns.c: the parameter key is a secret"),
+        (json!({ "labels": { "a": "${/Key/part}" } }), "flow.labels.a: /Key/part is a secret"),
+        (json!({ "params": { "key": "${api_key}" } }), "secrets: the template has no column key"),
+        (json!({ "params": { "key": "${key}", "b": { "sealed": "***" } } }), "cannot be applied"),
+        (json!({ "id": "c" }), "flow.id: needs a column"),
+        (json!({ "id": "C.${id}" }), "is not a flow id"),
+        (json!({ "id": "c.${id" }), "is not closed"),
+        (tcp("helo", json!("x")), "flow.source.tcp.helo: unknown key `helo`; did you mean `hello`?"),
+        (tcp("hello", json!("{feed}")), "flow.source.tcp.hello: {feed} is neither"),
+    ] {
+        let mistakes = Gathered::from_text("c.json", &catalog(keys.clone()).to_string()).mistakes;
+        assert!(mistakes.iter().any(|mistake| mistake.message.contains(why)), "{keys}: {mistakes:?}");
+    }
+}

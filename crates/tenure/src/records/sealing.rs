@@ -1,0 +1,78 @@
+//! The record of the keys that seal secrets: the keyring, wrapped once for each `TENURE_SECRET` in use.
+
+use tenure_connect::keyring::{KeyBytes, Keyring};
+use tenure_core::{id::Revision, record::SealingRecord};
+use tenure_store::Txn;
+
+use super::{as_seen, encode, keys};
+
+/// What a keyring "in clear" is wrapped under, so that there is one format.
+const NO_KEY: KeyBytes = [0; 32];
+
+/// What a node can wrap the keyring under.
+#[derive(Clone, PartialEq, Eq)]
+pub struct WrappingKeys {
+    /// One for each of its secrets.
+    pub keys: Vec<KeyBytes>,
+    /// True if nodes without a secret may belong to the cluster.
+    pub in_clear: bool,
+}
+
+impl WrappingKeys {
+    /// Of a node without a secret.
+    pub const NONE: WrappingKeys = WrappingKeys { keys: Vec::new(), in_clear: true };
+
+    /// The record that these keys open, and no others.
+    pub fn wrap(&self, keyring: &Keyring) -> SealingRecord {
+        self.added_to(&SealingRecord::default(), keyring)
+    }
+
+    /// The record that these keys open, too. What others open stays: other nodes may still have only those.
+    pub fn added_to(&self, record: &SealingRecord, keyring: &Keyring) -> SealingRecord {
+        let lacking = self.keys.iter().filter(|key| opened_by(record, key).is_none());
+        SealingRecord {
+            wrapped: record.wrapped.iter().cloned().chain(lacking.map(|key| keyring.wrapped(key))).collect(),
+            clear: self.in_clear.then(|| record.clear.clone().unwrap_or_else(|| keyring.wrapped(&NO_KEY))),
+        }
+    }
+
+    /// None if none of these keys opens it.
+    pub fn open(&self, record: &SealingRecord) -> Option<Keyring> {
+        let wrapped = self.keys.iter().find_map(|key| opened_by(record, key));
+        wrapped.or_else(|| Keyring::unwrapped(record.clear.as_ref()?, &NO_KEY))
+    }
+}
+
+fn opened_by(record: &SealingRecord, key: &KeyBytes) -> Option<Keyring> {
+    record.wrapped.iter().find_map(|text| Keyring::unwrapped(text, key))
+}
+
+/// Writes the record over the one that was seen.
+pub fn put(seen: Option<Revision>, record: &SealingRecord) -> Txn {
+    Txn::new().guard(as_seen(keys::SEALING.into(), seen)).put(keys::SEALING, encode(record))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_keys_follow_a_cluster_from_no_secret_to_one_and_on_to_another() {
+        let node = |keys: &[u8], in_clear| WrappingKeys { keys: keys.iter().map(|it| [*it; 32]).collect(), in_clear };
+        let nodes = [WrappingKeys::NONE, node(&[1], false), node(&[2], false)];
+        let opens = |record: &SealingRecord| nodes.each_ref().map(|node| node.open(record).is_some());
+        let keyring = Keyring::random();
+        let mut record = WrappingKeys::NONE.wrap(&keyring);
+        for (next, wanted) in [
+            (node(&[1], true), [true, true, true]),
+            (node(&[1], false), [false, true, false]),
+            (node(&[1, 2], false), [false, true, true]),
+            (node(&[2], false), [false, true, true]),
+        ] {
+            record = next.added_to(&record, &keyring);
+            assert_eq!(opens(&record), wanted);
+            assert_eq!(next.added_to(&record, &keyring), record, "nothing is written again");
+        }
+        assert_eq!(opens(&nodes[2].wrap(&keyring)), [false, false, true]);
+    }
+}

@@ -1,0 +1,175 @@
+//! What the API asks of a server about catalogs and sealed secrets.
+
+use std::ops::Bound;
+
+use futures_util::future::BoxFuture;
+use tenure_connect::keyring::Keyring;
+use tenure_core::{
+    catalog::{Catalog, CatalogDocument, ListDigest, Owner, Survey},
+    cluster_state::ClusterState,
+    flow::{
+        Spec,
+        spec::{HasSecrets, Secret},
+    },
+    id::{CatalogName, FlowId, Revision},
+    record::Flow,
+};
+use tenure_store::Txn;
+
+use super::{APPLY_CHUNK, ServerBackend, has_clear_secret};
+use crate::{
+    api::backend::{ApplyEffect, CatalogBackend, CatalogChange, CatalogPreview, Refusal},
+    read_model::ClusterSnapshot,
+    records::{catalogs, core_revision, join, requests},
+    runtime::calls::{PATIENCE, TRIES},
+};
+
+/// How many flows a preview shows in full.
+const SAMPLES: usize = 3;
+
+impl CatalogBackend for ServerBackend {
+    fn apply_catalog(&self, mut document: CatalogDocument) -> BoxFuture<'_, Result<(ApplyEffect, Revision), Refusal>> {
+        Box::pin(async move {
+            self.seal(std::slice::from_mut(&mut document)).await?;
+            let plan = |snapshot: &ClusterSnapshot| {
+                let (effect, txn) = catalogs::applied(snapshot.records(), &document)?;
+                let same = snapshot.records().catalogs.get(&document.catalog).filter(|_| txn.ops.is_empty());
+                Ok(((effect, same.map(|there| there.modified)), txn))
+            };
+            let ((effect, unchanged), at) = self.write(plan).await?;
+            Ok((effect, unchanged.unwrap_or(at)))
+        })
+    }
+
+    fn check_catalog(&self, mut document: CatalogDocument) -> BoxFuture<'_, Result<CatalogPreview, Refusal>> {
+        Box::pin(async move {
+            let keyring = self.keys.for_comparing().await?;
+            keyring.seal(&mut document);
+            let (effect, _) = catalogs::applied(self.read_model.snapshot().records(), &document)?;
+            let listing = self.lister.list(document.clone(), &keyring).await.map_err(Refusal::Unreadable)?;
+            let samples = listing.documents().take(SAMPLES).map(HasSecrets::hidden).collect();
+            let snapshot = self.read_model.snapshot();
+            let created = snapshot.records().catalogs.get(&document.catalog).map_or(Revision(0), |it| it.created);
+            let owner = Owner { catalog: document.catalog, created };
+            Ok(CatalogPreview {
+                effect,
+                survey: Survey::of(listing, &owner, document.adopt, snapshot.records()),
+                samples,
+            })
+        })
+    }
+
+    fn change_catalog(&self, name: CatalogName, change: CatalogChange) -> BoxFuture<'_, Result<Revision, Refusal>> {
+        Box::pin(async move { Ok(self.write(|snapshot| Ok(((), changed(snapshot, &name, change)?))).await?.1) })
+    }
+
+    fn seal_for_comparing<'a>(&'a self, specs: &'a mut [Spec]) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            if specs.iter().any(has_clear_secret)
+                && let Ok(keyring) = self.keys.for_comparing().await
+            {
+                specs.iter_mut().for_each(|spec| keyring.seal(spec));
+            }
+        })
+    }
+
+    fn rekey(&self, force: bool) -> BoxFuture<'_, Result<usize, Refusal>> {
+        Box::pin(async move {
+            let keyring = self.keys.renew(force).await?;
+            let (mut records, mut after) = (0, None);
+            loop {
+                let plan = |snapshot: &ClusterSnapshot| {
+                    let (last, txn) = resealed_records(snapshot.records(), after.as_ref(), &keyring);
+                    Ok(((last, txn.ops.len()), txn))
+                };
+                match self.write(plan).await?.0 {
+                    (_, 0) => return Ok(records),
+                    (last, more) => (records, after) = (records + more, last.or(after)),
+                }
+            }
+        })
+    }
+}
+
+impl ServerBackend {
+    /// Commits what `plan` makes of the cluster state as it is now, and plans anew if something came in between.
+    async fn write<T>(
+        &self,
+        plan: impl Fn(&ClusterSnapshot) -> Result<(T, Txn), Refusal>,
+    ) -> Result<(T, Revision), Refusal> {
+        for _ in 0..TRIES {
+            if let Some(Ok(now)) = self.world.within(PATIENCE, self.store.read(Vec::new())).await {
+                self.reach(core_revision(now.at)).await;
+            }
+            let (planned, txn) = plan(&self.read_model.snapshot())?;
+            match self.commit(txn).await {
+                Ok(at) => {
+                    self.reach(at).await;
+                    return Ok((planned, at));
+                }
+                Err(Refusal::Raced) => (),
+                Err(refusal) => return Err(refusal),
+            }
+        }
+        Err(Refusal::Raced)
+    }
+}
+
+fn changed(snapshot: &ClusterSnapshot, name: &CatalogName, change: CatalogChange) -> Result<Txn, Refusal> {
+    let state = snapshot.records();
+    let Some((catalog, sync)) = state.catalogs.get(name).zip(state.syncs.get(name)) else {
+        return Err(Refusal::NotFound { what: "catalog", name: name.to_string() });
+    };
+    let held = snapshot.catalog_status(name).and_then(|(status, _)| status.held_removals.as_ref());
+    let mut sync = sync.value.clone();
+    match change {
+        CatalogChange::Remove { with_flows: false } => return Ok(catalogs::put_sync(state, name, None)),
+        CatalogChange::Remove { with_flows: true } => {
+            return Ok(catalogs::put_catalog(state, &Catalog { forget: true, ..Catalog::clone(&catalog.value) }));
+        }
+        CatalogChange::Read => sync.asked += 1,
+        CatalogChange::Approve(digest) if held.is_some_and(|held| held.digest == digest) => {
+            sync.approved = Some(digest)
+        }
+        CatalogChange::Approve(digest) => {
+            sync.wave.take_if(|wave| ListDigest::of(&wave.flows) == digest).ok_or_else(|| {
+                Refusal::NotNow(format!("{digest} is not what {name} holds now; see `tenure catalog show {name}`"))
+            })?;
+        }
+    }
+    Ok(catalogs::put_sync(state, name, Some(&sync)))
+}
+
+/// The next records that a former key has sealed, sealed anew: a catalog, or flows after that one, and the last of them.
+/// Catalogs come first, since their readers then drop what they had sealed before.
+fn resealed_records(state: &ClusterState, after: Option<&FlowId>, keyring: &Keyring) -> (Option<FlowId>, Txn) {
+    for there in state.catalogs.values() {
+        if let Some(document) = resealed(&there.value.document, keyring) {
+            return (None, catalogs::put_catalog(state, &Catalog { document, forget: there.value.forget }));
+        }
+    }
+    let (mut last, mut txn) = (None, Txn::new());
+    for (id, there) in
+        state.flows.range::<FlowId, _>((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded))
+    {
+        let Some(flow) = resealed(&*there.value, keyring) else { continue };
+        let one = requests::put_flow(id, Some(there.modified), &Flow { wish: None, ..flow });
+        if txn.ops.len() == APPLY_CHUNK || !txn.has_room_for(&one) {
+            break;
+        }
+        join(&mut txn, &one);
+        last = Some(id.clone());
+    }
+    (last, txn)
+}
+
+/// None if no former key has sealed anything of it.
+fn resealed<D: HasSecrets>(document: &D, keyring: &Keyring) -> Option<D> {
+    let is_old = |secret: &Secret| matches!(secret, Secret::Sealed(sealed) if sealed.key() != keyring.current() && keyring.has(sealed.key()));
+    let mut document = document.clone();
+    document.has_secret(is_old).then(|| {
+        keyring.open(&mut document);
+        keyring.seal(&mut document);
+        document
+    })
+}

@@ -1,0 +1,104 @@
+//! The shell around the machine that reads catalogs: one per server.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
+use tenure_connect::keyring::Keyring;
+use tenure_core::{
+    catalog::{
+        Catalog, CatalogStatus,
+        reconciler::{CatalogCommit, Effect, Input, Knowledge, ReaderId, Reconciler},
+    },
+    cluster_state::ClusterState,
+    coordinator::BatchResult,
+    flow::spec::{HasSecrets, Secret},
+    id::FlowId,
+};
+use tracing::{info, warn};
+
+use super::{backend::ServerBackend, calls::PATIENCE};
+use crate::records::{catalogs, plans};
+
+const TICK: Duration = Duration::from_millis(500);
+
+/// Reads the catalogs while this server is the coordinator. `tell` reaches the other servers. It belongs on the threads
+/// of the data path: a long list takes seconds, and the others renew sessions.
+pub async fn reconcile(server: Arc<ServerBackend>, tell: impl Fn(&CatalogStatus) + Send) {
+    let mut machine = Reconciler::new(server.me.clone());
+    let mut under_way: FuturesUnordered<BoxFuture<'_, Input>> = FuturesUnordered::new();
+    let (mut revisions, status) = (server.read_model.revisions(), server.node.status());
+    loop {
+        let awaited = machine.awaits();
+        let reached = async { drop(revisions.wait_for(|now| Some(*now) >= awaited).await) };
+        let input = tokio::select! {
+            biased;
+            Some(input) = under_way.next() => input,
+            () = reached, if awaited.is_some() => Input::Tick,
+            () = server.world.sleep(TICK) => Input::Tick,
+        };
+        let (now, session, mut told) = (server.world.now(), status.borrow().session, Vec::new());
+        let snapshot = server.read_model.snapshot();
+        let activity = |id: &FlowId| snapshot.activity(now, id);
+        let known = Knowledge { state: snapshot.records(), at: snapshot.revision(), session, activity: &activity };
+        for effect in machine.step(now, known, input) {
+            match effect {
+                Effect::Read(reader, catalog) => under_way.push(Box::pin(read(&server, reader, catalog))),
+                Effect::Commit(reader, decided) => under_way.push(commit(&server, known.state, reader, &decided)),
+                Effect::Tell(status) => {
+                    log(snapshot.catalog_status(&status.catalog).map(|(before, _)| before), &status);
+                    told.push(status);
+                }
+            }
+        }
+        drop(snapshot);
+        for status in told {
+            tell(&status);
+            server.read_model.catalog_reported(now, status);
+        }
+    }
+}
+
+async fn read(server: &ServerBackend, reader: ReaderId, catalog: Arc<Catalog>) -> Input {
+    let document = &catalog.document;
+    let listed = async {
+        // A cluster without secrets gets no keys.
+        let has_secrets = !document.secrets.is_empty() || document.has_secret(Secret::is_sealed);
+        let keyring = if has_secrets { server.keys.for_sealing().await } else { Ok(Keyring::random()) };
+        server.lister.list(document.clone(), &keyring.map_err(|refusal| refusal.to_string())?).await
+    };
+    Input::Read(reader, listed.await)
+}
+
+/// The transaction is made at once, of the cluster state that it was decided from.
+fn commit<'s>(
+    server: &'s ServerBackend,
+    state: &ClusterState,
+    reader: ReaderId,
+    decided: &CatalogCommit,
+) -> BoxFuture<'s, Input> {
+    let txn = catalogs::commit(state, decided);
+    let (catalog, removed) = (decided.owner.catalog.clone(), decided.remove.clone());
+    Box::pin(async move {
+        let answer = match txn {
+            Ok(txn) => server.world.within(PATIENCE, server.store.commit(txn)).await,
+            Err(row) => return Input::Unwritable(reader, row),
+        };
+        let answer = answer.map_or(BatchResult::Unknown, plans::answer);
+        if matches!(answer, BatchResult::Done(_)) && !removed.is_empty() {
+            info!(%catalog, flows = ?removed, "flows of a catalog are removed");
+        }
+        Input::Answer(reader, answer)
+    })
+}
+
+/// Says once what a person should know.
+fn log(before: Option<&CatalogStatus>, now: &CatalogStatus) {
+    let catalog = &now.catalog;
+    if let Some(error) = now.error.as_ref().filter(|_| before.is_none_or(|before| before.error != now.error)) {
+        warn!(%catalog, ?error, "a read of a catalog does not count; its flows go on as they are");
+    }
+    let holds = |status: &CatalogStatus| status.held_removals.is_some() || status.failed_wave.is_some();
+    if holds(now) && !before.is_some_and(holds) {
+        warn!(%catalog, "a catalog holds removals or changes; `tenure catalog show` says which");
+    }
+}

@@ -1,0 +1,49 @@
+//! One read of a catalog: the rows of its source, made into flow documents with sealed secrets.
+
+use std::{sync::Arc, time::Duration};
+
+use tenure_connect::{keyring::Keyring, rows::RowReader, world::World};
+use tenure_core::{
+    catalog::{CatalogDocument, Listing},
+    flow::spec::{HasSecrets, Secret},
+};
+
+use crate::documents::Template;
+
+/// A source that takes longer has not answered.
+const READ_WITHIN: Duration = Duration::from_secs(60);
+/// A hundred thousand rows take seconds, so feeds get the thread after so many.
+const ROWS_AT_ONCE: usize = 500;
+
+/// Reads catalogs.
+#[derive(Clone)]
+pub struct Lister {
+    /// The clock.
+    pub world: Arc<dyn World>,
+    /// The sources.
+    pub rows: Arc<dyn RowReader>,
+}
+
+impl Lister {
+    /// The whole list, or why not.
+    pub(super) async fn list(&self, mut catalog: CatalogDocument, keyring: &Keyring) -> Result<Listing, String> {
+        keyring.open(&mut catalog);
+        if catalog.has_secret(Secret::is_sealed) {
+            return Err("no key of this cluster opens the catalog's secrets; apply it again".to_owned());
+        }
+        let template = Template::new(&catalog).map_err(|problems| problems[0].to_string())?;
+        let read = self.world.within(READ_WITHIN, self.rows.read(&catalog.from)).await;
+        let rows = read.ok_or_else(|| format!("the list was not read within {READ_WITHIN:?}"))??;
+        let mut listing = Listing::default();
+        for (row, number) in rows.into_iter().zip(1..) {
+            if let Some(mut flow) = template.fill(number, &row) {
+                flow.iter_mut().for_each(|document| keyring.seal(document));
+                listing.add(flow);
+            }
+            if number % ROWS_AT_ONCE == 0 {
+                self.world.sleep(Duration::from_millis(1)).await;
+            }
+        }
+        Ok(listing)
+    }
+}

@@ -1,0 +1,221 @@
+//! Runs with a catalog. Beside all other faults the list changes, its source answers wrongly, and people suspend its
+//! flows, try to take them, and approve what is held. Afterwards the source tells the truth, and the flows have to follow.
+
+mod judge;
+pub mod list;
+
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use serde_json::json;
+use tenure::{
+    api::{
+        backend::{Backend, CatalogBackend, CatalogChange, FlowChange},
+        condition::IfMatch,
+    },
+    runtime::backend::ServerBackend,
+};
+use tenure_core::{
+    catalog::CatalogDocument,
+    flow::State,
+    id::FlowId,
+    moment::Dice,
+    record::{Desired, Flow},
+};
+
+use self::{
+    judge::Judge,
+    list::{FEEDS, List, MARKER, Manner, flow_id},
+};
+use crate::{
+    cluster::{Cluster, Surroundings},
+    executor::{OUTSIDE, lock},
+    invariant::Violation,
+    time::Time,
+};
+
+/// Seeds from this one on have a catalog.
+pub const FIRST_SEED: u64 = 1_000_000;
+
+/// People look at the catalog so often, and the flows follow a truthful list within so many looks: a read that stalls
+/// takes a minute, and so does telling of a failed wave; then come five waves.
+const LOOK_EVERY: Duration = Duration::from_secs(10);
+const LOOKS: usize = 24;
+/// So long a cluster is watched at rest, and with a wrong port.
+const WATCHED: Duration = Duration::from_secs(35);
+
+/// The catalog of a run, and the people around it.
+#[derive(Clone)]
+pub(crate) struct Scenario {
+    around: Surroundings,
+    cluster: Cluster,
+    list: Arc<Mutex<List>>,
+    judge: Arc<Mutex<Judge>>,
+    document: CatalogDocument,
+}
+
+impl Scenario {
+    /// Applies the catalog, and has things befall it until `peace`. None in a run without one.
+    pub(crate) fn begin(around: &Surroundings, cluster: &Cluster, peace: Time) -> Option<Scenario> {
+        let list = around.list.clone()?;
+        let mut dice = lock(&list).dice.fork("scenario");
+        // Each guard of removals has runs in which no other one stands before it.
+        let (after, most) = ([1, 20][dice.below(2) as usize], [10, 10, 100][dice.below(3) as usize]);
+        let judge = Arc::new(Mutex::new(Judge::new(Duration::from_secs(after), most)));
+        let this =
+            Scenario { around: around.clone(), cluster: cluster.clone(), list, judge, document: document(after, most) };
+        let (judge, list, executor) = (this.judge.clone(), this.list.clone(), Arc::downgrade(&around.executor));
+        around.depot.inspect(move |txn, before| match executor.upgrade() {
+            Some(executor) => lock(&judge).see(executor.now(), txn, before, &lock(&list)),
+            None => Ok(()),
+        });
+        around.executor.spawn(OUTSIDE, Box::pin(this.clone().chaos(dice, peace)));
+        Some(this)
+    }
+
+    async fn chaos(self, mut dice: Dice, peace: Time) {
+        let executor = &self.around.executor;
+        executor.sleep(Duration::from_secs(4)).await;
+        self.apply(0, self.document.clone());
+        loop {
+            executor.sleep(Duration::from_secs(2) + dice.jitter(Duration::from_secs(10))).await;
+            if executor.now() >= peace {
+                // What peace shows of the cluster itself needs flows that stay.
+                return self.answers(Manner::Fails);
+            }
+            self.befall(&mut dice);
+        }
+    }
+
+    fn befall(&self, dice: &mut Dice) {
+        use Manner::{Clashes, Empty, Fails, HalfBad, Lacks, Nameless, Stalls, TwoBad, WrongPort};
+        let lies = [Fails, Stalls, Empty, Lacks(2), Lacks(6), Lacks(40), TwoBad, HalfBad, Nameless, Clashes, WrongPort];
+        let (feed, server) = (FEEDS.start + dice.below(FEEDS.count() as u64), dice.below(3) as usize);
+        match dice.below(20) {
+            0..4 => self.answers(lies[dice.below(lies.len() as u64) as usize]),
+            4 | 5 => self.answers(Manner::Truthful),
+            6 | 7 => drop(lock(&self.list).rows.remove(&feed)),
+            8 => lock(&self.list).rows.entry(feed).or_default().key += 1,
+            9 => lock(&self.list).rows.values_mut().for_each(|row| row.label += 1),
+            10 => lock(&self.list).rows.values_mut().for_each(|row| row.key += 1),
+            11 | 12 => self.cluster.ask(server, flow_id(feed), FlowChange::Suspend { force: false }),
+            13 => self.cluster.ask(server, flow_id(feed), FlowChange::Forget { force: false }),
+            14 => self.try_to_take(server, &flow_id(feed)),
+            15 => self.cluster.call(server, async |server| drop(server.rekey(false).await)),
+            16 => self.apply(server, self.document.clone()),
+            _ => self.approve(),
+        }
+    }
+
+    fn answers(&self, manner: Manner) {
+        self.around.history.note(format!("the list's source: {manner:?}"));
+        lock(&self.list).manner = manner;
+    }
+
+    fn apply(&self, server: usize, document: CatalogDocument) {
+        self.cluster.call(server, async |server| drop(server.apply_catalog(document).await));
+    }
+
+    fn try_to_take(&self, server: usize, id: &FlowId) {
+        let there = self.cluster.look(|server| server.read_model.snapshot().records().flows.get(id).cloned());
+        let Some(there) = there.flatten() else { return };
+        let mut document = there.value.document.clone();
+        document.labels.clear();
+        let (spec, only_if) = (document.check().expect("a good flow"), IfMatch::revision(there.modified));
+        self.cluster.call(server, async |server| drop(server.apply(vec![spec], only_if).await));
+    }
+
+    /// A person approves whatever a server shows to be held.
+    fn approve(&self) {
+        for server in 0..3 {
+            let (judge, name) = (self.judge.clone(), self.document.catalog.clone());
+            self.cluster.call(server, async move |server| {
+                let told = server.read_model.snapshot().catalog_status(&name).map(|(status, _)| status.clone());
+                let Some(status) = told else { return };
+                status.held_removals.iter().for_each(|held| lock(&judge).approve(&held.flows));
+                for held in status.held_removals.into_iter().chain(status.failed_wave) {
+                    drop(server.change_catalog(name.clone(), CatalogChange::Approve(held.digest)).await);
+                }
+            });
+        }
+    }
+
+    /// What holds once the source tells the truth. `pass` lets time go by. Gives the flows that there are in the end.
+    pub(crate) fn conclude(&self, pass: impl Fn(Duration)) -> Vec<FlowId> {
+        self.answers(Manner::Truthful);
+        self.apply(0, self.document.clone());
+        for _ in 0..LOOKS {
+            self.approve();
+            for flow in self.flows(|flow| flow.desired == Desired::Suspended) {
+                self.cluster.ask(0, flow, FlowChange::Resume);
+            }
+            pass(LOOK_EVERY);
+        }
+        self.cluster.look_at_all(|server| self.judge_rows(server));
+
+        let commits = lock(&self.judge).commits;
+        self.answers(Manner::TwoBad);
+        pass(WATCHED);
+        if lock(&self.judge).commits != commits {
+            self.accuse("at_rest_nothing_is_written", "the catalog commits, and no good row has changed".to_owned());
+        }
+        self.cluster.look_at_all(|server| self.judge_rows(server));
+
+        self.answers(Manner::WrongPort);
+        pass(WATCHED);
+        let office = self.cluster.look(|server| server.read_model.snapshot().records().office.clone()).flatten();
+        let reader = (0..self.cluster.len())
+            .find(|it| office.as_ref().is_some_and(|office| office.value.node == self.cluster.name(*it)));
+        reader.into_iter().for_each(|machine| self.cluster.leave(machine, Duration::from_secs(1)));
+        pass(WATCHED);
+        let broken = self.flows(|flow| flow.document.source.tcp.as_ref().is_some_and(|tcp| tcp.address != "up:1"));
+        if broken.len() != 4 {
+            self.accuse("changes_go_in_waves", format!("a wrong port has reached {} flows", broken.len()));
+        }
+        self.flows(|_| true)
+    }
+
+    /// The flows of the catalog that are such.
+    fn flows(&self, is_such: impl Fn(&Flow) -> bool) -> Vec<FlowId> {
+        let found = self.cluster.look(|server| {
+            let snapshot = server.read_model.snapshot();
+            let such = snapshot.records().flows.iter().filter(|(_, it)| it.value.owner.is_some() && is_such(&it.value));
+            such.map(|(id, _)| id.clone()).collect()
+        });
+        found.unwrap_or_default()
+    }
+
+    fn judge_rows(&self, server: &ServerBackend) {
+        let (snapshot, rows) = (server.read_model.snapshot(), lock(&self.list).rows.clone());
+        for feed in FEEDS {
+            let id = flow_id(feed);
+            let is = snapshot
+                .flow(server.now(), &id)
+                .map(|flow| (flow.state, flow.record.value.document.labels["label"].clone()));
+            let should = rows.get(&feed).map(|row| (State::Running, row.label.to_string()));
+            if is != should {
+                self.accuse("rows_run", format!("{id} is {is:?}, and by its row {should:?}"));
+            }
+        }
+    }
+
+    fn accuse(&self, rule: &'static str, detail: String) {
+        self.around.history.accuse(Violation { rule, detail });
+    }
+}
+
+fn document(after: u64, most: usize) -> CatalogDocument {
+    let document = json!({
+        "catalog": "feeds", "from": { "postgres": { "url": { "value": MARKER }, "query": "" } }, "every": "3s",
+        "secrets": ["key"], "removals": { "after": format!("{after}s"), "most": format!("{most}%") },
+        "flow": {
+            "id": "f${n}", "labels": { "label": "${label}" }, "params": { "key": "${key}" },
+            "source": { "tcp": { "address": "up:${port}", "hello": "{key} FROM {position}" } },
+            "codec": { "ndjson": { "position": { "at": "/n", "order": "increasing" } } },
+            "sink": { "postgres": { "url": { "env": "DB0" }, "table": "t", "columns": { "n": "/n" } } },
+        },
+    });
+    serde_json::from_value(document).expect("a catalog")
+}
