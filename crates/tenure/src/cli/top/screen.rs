@@ -39,11 +39,11 @@ type Line = (Tone, String);
 impl Screen<'_> {
     /// As many lines as there is room for, each as wide as there is.
     pub(super) fn lines(&self, width: usize, height: usize) -> Vec<String> {
-        let mut lines = self.head();
+        let mut lines = wrapped(self.head(), width);
         let room = height.saturating_sub(lines.len());
         // Nodes keep a third, problems take what they need of the rest, and what both leave is for what happened.
         let nodes = self.nodes();
-        lines.extend(within(self.problems(), room - nodes.len().min(room / 3)));
+        lines.extend(within(wrapped(self.problems(), width), room - nodes.len().min(room / 3)));
         lines.extend(within(nodes, (height.saturating_sub(lines.len()) / 3 * 2).max(room / 3)));
         let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |now| now.as_millis() as u64);
         let happened: Vec<Line> = self.activity.lines(now).map(|line| (Tone::Plain, line)).collect();
@@ -80,8 +80,12 @@ impl Screen<'_> {
     }
 
     fn nodes(&self) -> Vec<Line> {
-        let header =
-            format!("{:<20} {:<12} {:>7} {:>8} {:>11} {:>6}", "NODE", "STATE", "FLOWS", "RUNNING", "RECORDS/S", "FULL");
+        let names = self.nodes.nodes.iter().map(|node| &node.name).chain(self.nodes.dead.iter().map(|dead| &dead.name));
+        let wide = names.map(String::len).fold(4, usize::max);
+        let header = format!(
+            "{:<wide$}  {:<9} {:>6} {:>8} {:>10} {:>5}",
+            "NODE", "STATE", "FLOWS", "RUNNING", "RECORDS/S", "FULL"
+        );
         let mut rates: BTreeMap<&str, f64> = BTreeMap::new();
         for flow in self.flows.values() {
             let Some(node) = &flow.node else { continue };
@@ -92,19 +96,37 @@ impl Screen<'_> {
             let full = node.capacity.filter(|capacity| *capacity > 0);
             let full = full.map_or_else(String::new, |capacity| format!("{} %", node.weight * 100 / capacity));
             let rate = rates.get(node.name.as_str()).copied().unwrap_or(0.0);
-            let text =
-                format!("{:<20} {state:<12} {:>7} {:>8} {rate:>11.0} {full:>6}", node.name, node.flows, node.running);
+            let text = format!(
+                "{:<wide$}  {state:<9} {:>6} {:>8} {rate:>10.0} {full:>5}",
+                node.name, node.flows, node.running
+            );
             (if state == "live" { Tone::Plain } else { Tone::Odd }, text)
         };
         let there = |name: &str| self.nodes.nodes.iter().any(|node| node.name == name);
         let dead = self.nodes.dead.iter().filter(|dead| !there(&dead.name));
-        let dead = dead.map(|dead| (Tone::Bad, format!("{:<20} gone", dead.name)));
+        let dead = dead.map(|dead| (Tone::Bad, format!("{:<wide$}  gone", dead.name)));
         let head = [(Tone::Plain, String::new()), (Tone::Dim, header)];
         let mut living: Vec<Line> = self.nodes.nodes.iter().map(line).collect();
         // What is cut off at the end is well.
         living.sort_by_key(|(tone, _)| *tone == Tone::Plain);
         head.into_iter().chain(dead).chain(living).collect()
     }
+}
+
+/// Half a remedy is none, so long lines go on below, indented.
+fn wrapped(lines: Vec<Line>, width: usize) -> Vec<Line> {
+    let mut all = Vec::new();
+    for (tone, text) in lines {
+        let mut line = String::new();
+        for word in text.split_inclusive(' ') {
+            if line.chars().chain(word.trim_end().chars()).count() > width && !line.trim().is_empty() {
+                all.push((tone, std::mem::replace(&mut line, " ".repeat(8))));
+            }
+            line.push_str(word);
+        }
+        all.push((tone, line));
+    }
+    all
 }
 
 /// No more lines than that; the last one says how many are left out.
@@ -180,9 +202,10 @@ voter n2 is gone
      2  Secret is missing: PG_URL\u{fffd}[2J is not set
         Set it.
 
-NODE                 STATE          FLOWS  RUNNING   RECORDS/S   FULL
-n2                   gone
-n1                   live               3        1           8   50 %";
+NODE  STATE      FLOWS  RUNNING  RECORDS/S  FULL
+n2    gone
+n1    live           3        1          8  50 %";
+        assert_eq!(shown(40, 40)[5], "        is not set");
         assert_eq!(shown(100, 40).join("\n"), expected);
     }
 
