@@ -225,7 +225,9 @@ impl ClusterSnapshot {
         let Some(flow) = self.flow(now, id) else { return Activity::Idle };
         let has_order = flow.held().is_some_and(|held| held.generation >= flow.record.modified);
         let lasted = flow.holder_status().filter(|_| has_order).map(|status| now.since(status.since));
-        Activity::of(flow.record.value.desired, flow.condition, flow.reason.as_ref(), lasted.unwrap_or_default())
+        let stores = flow.holder_status().is_some_and(|status| status.report.rates.records_per_second > 0.0);
+        let code = flow.reason.map(|reason| reason.code);
+        Activity::of(flow.record.value.desired, flow.condition, code, lasted.unwrap_or_default(), stores)
     }
 
     /// Which flows have changed, and when.

@@ -15,6 +15,7 @@ use tenure::{
         backend::{Backend, CatalogBackend, CatalogChange, FlowChange},
         condition::IfMatch,
     },
+    records::sealing::WrappingKeys,
     runtime::backend::ServerBackend,
 };
 use tenure_core::{
@@ -189,12 +190,16 @@ impl Scenario {
 
     fn judge_rows(&self, server: &ServerBackend) {
         let (snapshot, rows) = (server.read_model.snapshot(), lock(&self.list).rows.clone());
+        let keyring = snapshot.records().sealing.as_ref().and_then(|keys| WrappingKeys::NONE.open(&keys.value));
         for feed in FEEDS {
             let id = flow_id(feed);
-            let is = snapshot
-                .flow(server.now(), &id)
-                .map(|flow| (flow.state, flow.record.value.document.labels["label"].clone()));
-            let should = rows.get(&feed).map(|row| (State::Running, row.label.to_string()));
+            let is = snapshot.flow(server.now(), &id).map(|flow| {
+                let mut document = flow.record.value.document.clone();
+                keyring.iter().for_each(|keyring| keyring.open(&mut document));
+                (flow.state, document.labels["label"].clone(), json!(document.params["key"]))
+            });
+            let key = |number| json!({ "value": format!("{MARKER}{number}") });
+            let should = rows.get(&feed).map(|row| (State::Running, row.label.to_string(), key(row.key)));
             if is != should {
                 self.accuse("rows_run", format!("{id} is {is:?}, and by its row {should:?}"));
             }

@@ -10,7 +10,9 @@ const SEPARATORS: [u8; 4] = *b",;\t|";
 
 pub(super) fn parse(text: &str) -> Result<RowList, String> {
     // The reader would take all lines behind such a quote for one value, and their rows would seem to be gone.
-    if text.matches('"').count() % 2 == 1 {
+    let ends_field =
+        |behind: &str| behind.trim_start_matches(' ').bytes().next().is_none_or(|it| b",;\t|\r\n".contains(&it));
+    if text.matches('"').count() % 2 == 1 || !text.split('"').skip(2).step_by(2).all(ends_field) {
         return Err("a quote (\") is not closed; a value with one stands in quotes, and has it twice".to_owned());
     }
     let (separator, text) = match text.as_bytes() {

@@ -48,7 +48,9 @@ pub(super) fn format_of(name: &str) -> RowFormat {
 
 /// What a byte order mark says, else UTF-8, else what spreadsheets save on Windows.
 fn decoded(bytes: &[u8]) -> Result<Cow<'_, str>, String> {
-    let guessed = || (if std::str::from_utf8(bytes).is_ok() { UTF_8 } else { WINDOWS_1252 }, 0);
+    // One stray byte must not change every other row's letters.
+    let is_utf8 = || bytes.utf8_chunks().any(|chunk| !chunk.valid().is_ascii());
+    let guessed = || (if is_utf8() { UTF_8 } else { WINDOWS_1252 }, 0);
     let (encoding, mark) = Encoding::for_bom(bytes).unwrap_or_else(guessed);
     let text = encoding.decode_without_bom_handling_and_without_replacement(&bytes[mark..]);
     text.filter(|text| !text.contains('\0')).ok_or_else(|| format!("not text in {}; save it as UTF-8", encoding.name()))
@@ -105,6 +107,7 @@ mod tests {
 
     #[test]
     fn what_is_broken_or_ambiguous_is_named_and_not_quoted() {
+        assert!(rows(b"id\n\xc3\xbc\n\xfc", RowFormat::Csv).unwrap_err().contains("UTF-8"));
         for (text, format, why) in [
             ("[{\"key\": \"MARKER\"}, {", RowFormat::Json, "not JSON: EOF"),
             ("{\"error\": \"MARKER\"}", RowFormat::Json, "no list at the top"),
@@ -114,6 +117,7 @@ mod tests {
             ("id,key,port\n1,MARKER", RowFormat::Csv, "line 2 has 2 fields"),
             ("id,key\n1,MARKER,more", RowFormat::Csv, "line 2 has 3 fields"),
             ("id,key\n1,\"MARKER\n2,b\n", RowFormat::Csv, "quote"),
+            ("id,key\n1,\"MARKER\n2,b\n3,\"c\n", RowFormat::Csv, "quote"),
             ("id,ID\n1,2", RowFormat::Csv, "columns 1 and 2"),
             ("a,b;c\n1,2;3", RowFormat::Csv, "sep="),
         ] {

@@ -14,6 +14,9 @@ use tenure_core::flow::{
 use super::{Chunk, Source};
 use crate::{percent, secret};
 
+/// So many bytes of a secret are hidden even without the rest.
+const TELLING: usize = 8;
+
 /// Their values, as they were when the source was opened.
 #[derive(Clone, Default)]
 pub(super) struct Secrets(Arc<[Known]>);
@@ -71,8 +74,13 @@ impl Secrets {
         // Shorter ones are no secrets, and stand in other words.
         for Known { name, value, .. } in self.0.iter().filter(|known| known.value.len() >= 4) {
             let in_json = serde_json::Value::from(value.as_str()).to_string();
+            // Of a URL or a `Bearer KEY` an upstream repeats a part.
+            let parts = value.split([' ', '/', '?', '&', '=', ':', '@']).filter(|part| part.len() >= TELLING);
             for value in [&percent::component(value), &in_json[1..in_json.len() - 1], value] {
                 text = text.replace(value, &format!("{{{name}}}"));
+            }
+            for part in parts {
+                text = without_beginnings(&text, part, &format!("{{{name}}}"));
             }
         }
         text
@@ -82,6 +90,17 @@ impl Secrets {
     pub(super) fn guard(self, source: Box<dyn Source>) -> Box<dyn Source> {
         if self.0.is_empty() { source } else { Box::new(Guarded { source, secrets: self }) }
     }
+}
+
+/// Replaces the secret, and any beginning of it that tells something: long answers are cut before they get here.
+fn without_beginnings(mut text: &str, secret: &str, by: &str) -> String {
+    let mut clean = String::new();
+    while let Some(at) = text.find(&secret[..secret.ceil_char_boundary(TELLING)]) {
+        let same = text[at..].chars().zip(secret.chars()).take_while(|(one, other)| one == other);
+        clean.extend([&text[..at], by]);
+        text = &text[at + same.map(|(one, _)| one.len_utf8()).sum::<usize>()..];
+    }
+    clean + text
 }
 
 /// A source that was opened with secrets.
@@ -101,5 +120,18 @@ impl Source for Guarded {
 
     fn is_waited_for(&self) -> bool {
         self.source.is_waited_for()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_part_of_a_secret_is_hidden_too() {
+        let value = "wss://h/v1?token=0123456789abcdef".to_owned();
+        let secrets = Secrets([Known { name: "url".to_owned(), place: Secret::Value(value.clone()), value }].into());
+        let said = secrets.hidden("no /v1?token=0123456789abcdef, no 0123456789a..".to_owned());
+        assert_eq!(said, "no /v1?token={url}, no {url}..");
     }
 }

@@ -128,7 +128,10 @@ pub(super) fn uri(
     };
     let begun = leading(&ws.url).and_then(|(name, rest)| Some((value(name)?, rest)));
     let (beginning, rest) = begun.unwrap_or((String::new(), &ws.url));
-    encoded(&(beginning + &fill(rest, within))).parse()
+    let (beginning, rest) = (beginning.split('#').next().unwrap_or_default(), fill(rest, within));
+    // Both may have a query.
+    let more = rest.strip_prefix('?').filter(|_| beginning.contains('?'));
+    encoded(&more.map_or_else(|| format!("{beginning}{rest}"), |more| format!("{beginning}&{more}"))).parse()
 }
 
 /// `host:port` of a URL.
@@ -163,7 +166,7 @@ where
 
 fn shown(url: &str) -> String {
     let url = url.split(['?', '#']).next().unwrap_or_default().trim();
-    let (scheme, place) = url.split_once("://").unwrap_or(("", url));
+    let Some((scheme, place)) = url.split_once("://") else { return url.to_owned() };
     let (host, path) = place.split_at(place.find('/').unwrap_or(place.len()));
     format!("{scheme}://{}{path}", host.rsplit_once('@').map_or(host, |(_, host)| host))
 }

@@ -11,8 +11,8 @@ use crate::{
     id::CatalogName,
 };
 
-/// The shortest `every`.
-const EVERY_MIN: Span = Span(Duration::from_secs(1));
+/// The shortest pause between two reads.
+pub(super) const EVERY_MIN: Span = Span(Duration::from_secs(1));
 
 /// A list of feeds, and the template that makes a flow of each row.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{FEW, Wave};
 use crate::{
-    flow::{Document, FlowCondition, Reason, health::STEADY, promise::stops_on_lease_loss, reason::Code},
+    flow::{Document, FlowCondition, health::STEADY, promise::stops_on_lease_loss, reason::Code},
     id::{FlowId, Revision},
     record::Desired,
 };
@@ -19,7 +19,7 @@ pub(super) const TOLD_AFTER: Duration = Duration::from_secs(60);
 /// What a change of a flow would interrupt.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Activity {
-    /// Nothing: it is stopped, fails, or finds no node.
+    /// Nothing: it is stopped, fails, stores nothing of what comes, or finds no node.
     Idle,
     /// That is not known yet: it starts or moves, or its node is silent.
     Unsettled,
@@ -28,15 +28,26 @@ pub enum Activity {
 }
 
 impl Activity {
-    /// Of a flow that is doing so, and has been at its stage for so long.
-    pub fn of(desired: Desired, condition: FlowCondition, reason: Option<&Reason>, lasted: Duration) -> Activity {
-        // These say something of the cluster, and hit all flows at once.
-        let is_own = reason.is_some_and(|reason| !matches!(reason.code, Code::NoNews | Code::LeaseDoubtful));
-        match condition {
+    /// Of a flow that is doing so, has been at its stage for so long, and has stored records lately or not.
+    pub fn of(
+        desired: Desired,
+        condition: FlowCondition,
+        code: Option<Code>,
+        lasted: Duration,
+        stores: bool,
+    ) -> Activity {
+        match (condition, code) {
             _ if desired != Desired::Run => Activity::Idle,
-            FlowCondition::Running | FlowCondition::Notable if lasted >= STEADY => Activity::Steady,
-            _ if condition.is_down() && is_own => Activity::Idle,
-            _ => Activity::Unsettled,
+            // These say something of the cluster, and hit all flows at once.
+            (_, Some(Code::NoNews | Code::LeaseDoubtful)) => Activity::Unsettled,
+            (FlowCondition::NeedsYou | FlowCondition::Retrying, _) => Activity::Idle,
+            // An upstream may have asked for a pause of hours.
+            (_, Some(Code::Paced)) if lasted >= TOLD_AFTER => Activity::Idle,
+            _ if lasted < STEADY => Activity::Unsettled,
+            // With a wrong codec a flow is connected, too.
+            (_, Some(Code::BadRecords | Code::RepeatsOnly)) if !stores => Activity::Idle,
+            (FlowCondition::Running | FlowCondition::Notable, _) => Activity::Steady,
+            (FlowCondition::Starting | FlowCondition::Stopping | FlowCondition::Stopped, _) => Activity::Unsettled,
         }
     }
 }
@@ -60,4 +71,27 @@ impl Wave {
 /// How many flows the wave after that one has. A catalog that was changed since begins small again.
 pub(super) fn size_after(last: Option<&Wave>, catalog: Revision) -> usize {
     last.filter(|wave| wave.since >= catalog).map_or(FIRST, |wave| (wave.flows.len() * 2).clamp(FIRST, LARGEST))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_flow_counts_as_running_once_it_has_lasted_and_unless_it_drops_everything() {
+        use FlowCondition::{Notable, Retrying, Running, Starting};
+        for (condition, code, seconds, stores, wanted) in [
+            (Running, None, 4, true, Activity::Unsettled),
+            (Running, None, 5, false, Activity::Steady),
+            (Notable, Some(Code::BadRecords), 9, true, Activity::Steady),
+            (Notable, Some(Code::BadRecords), 9, false, Activity::Idle),
+            (Retrying, Some(Code::SourceUnreachable), 0, false, Activity::Idle),
+            (Retrying, Some(Code::NoNews), 99, false, Activity::Unsettled),
+            (Starting, Some(Code::Paced), 9, false, Activity::Unsettled),
+            (Starting, Some(Code::Paced), 60, false, Activity::Idle),
+        ] {
+            let activity = Activity::of(Desired::Run, condition, code, Duration::from_secs(seconds), stores);
+            assert_eq!(activity, wanted, "{condition} {code:?} for {seconds} s");
+        }
+    }
 }

@@ -11,7 +11,7 @@ use serde_json::value::RawValue;
 use tenure_core::{
     catalog::{BadRow, CatalogDocument, TemplateValue},
     flow::{
-        Document, Spec,
+        Document,
         spec::{self, SpecProblem, Values},
     },
     id::FlowId,
@@ -78,15 +78,15 @@ impl Template {
 
     /// What is wrong whatever the rows are, as far as a made-up row shows it.
     pub(super) fn problems(&self) -> Vec<SpecProblem> {
-        let tree = match self.node(0, None) {
-            Ok(tree) => tree,
-            Err(fault) => return vec![problem(&self.parts[fault.spot.line].path, &fault.message)],
+        let document = match self.document(None) {
+            Ok(document) => document,
+            Err(wrong) => return vec![problem(&wrong.path, &wrong.message)],
         };
         let is_of_rows = |path: &str| {
             let within = |own: &str| own == path || own.strip_suffix(".at") == Some(path);
             self.slots().any(|(own, slot)| slot.place != Place::Id && within(own))
         };
-        let problems = self.read(tree).err().unwrap_or_default().into_iter().filter(|it| !is_of_rows(&it.path));
+        let problems = checked(document).err().unwrap_or_default().into_iter().filter(|it| !is_of_rows(&it.path));
         problems.map(|it| problem(&it.path, &it.message)).collect()
     }
 
@@ -110,18 +110,15 @@ impl Template {
                 return Ok(None);
             }
         }
-        let tree = self.node(0, Some(row)).map_err(|fault| self.placed(fault).to_string())?;
+        let document = self.document(Some(row)).map_err(|problem| problem.to_string())?;
         let all = |problems: Vec<SpecProblem>| problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
-        Ok(Some(self.read(tree).map_err(all)?.into_document()))
+        Ok(Some(checked(document).map_err(all)?.into_document()))
     }
 
-    fn read(&self, tree: Option<Node>) -> Result<Spec, Vec<SpecProblem>> {
-        let tree = tree.unwrap_or(Node { spot: spot(0), value: Value::Null });
-        checked(diagnosis::read(&tree).map_err(|fault| vec![self.placed(fault)])?)
-    }
-
-    fn placed(&self, Fault { spot, message }: Fault) -> SpecProblem {
-        SpecProblem { path: self.parts[spot.line].path.clone(), message }
+    fn document(&self, row: Option<&Row<'_>>) -> Result<Document, SpecProblem> {
+        let tree = self.node(0, row).map(|tree| tree.unwrap_or(Node { spot: spot(0), value: Value::Null }));
+        let placed = |Fault { spot, message }| SpecProblem { path: self.parts[spot.line].path.clone(), message };
+        tree.and_then(|tree| diagnosis::read(&tree)).map_err(placed)
     }
 
     /// The tree of a part; none if it is left out.
@@ -208,7 +205,7 @@ fn shape_of(scalar: &spec::Value, path: &[&str], secrets: &[String]) -> Result<S
             "{column} is a secret, and would be shown here; it may stand in `params` and `{{ value: }}`"
         ));
     }
-    Ok(Shape::Slot(Slot { is_secret: secret.is_some(), pieces, place }))
+    Ok(Shape::Slot(Slot { is_secret: secret.is_some(), pieces, place, sample: place::sample(path) }))
 }
 
 fn spot(part: usize) -> Spot {

@@ -24,7 +24,7 @@ impl WrappingKeys {
 
     /// The record that these keys open, and no others.
     pub fn wrap(&self, keyring: &Keyring) -> SealingRecord {
-        self.added_to(&SealingRecord::default(), keyring)
+        self.added_to(&SealingRecord { wrapped: Vec::new(), clear: Some(keyring.wrapped(&NO_KEY)) }, keyring)
     }
 
     /// The record that these keys open, too. What others open stays: other nodes may still have only those.
@@ -32,7 +32,7 @@ impl WrappingKeys {
         let lacking = self.keys.iter().filter(|key| opened_by(record, key).is_none());
         SealingRecord {
             wrapped: record.wrapped.iter().cloned().chain(lacking.map(|key| keyring.wrapped(key))).collect(),
-            clear: self.in_clear.then(|| record.clear.clone().unwrap_or_else(|| keyring.wrapped(&NO_KEY))),
+            clear: record.clear.clone().filter(|_| self.in_clear),
         }
     }
 
@@ -66,6 +66,7 @@ mod tests {
         for (next, wanted) in [
             (node(&[1], true), [true, true, true]),
             (node(&[1], false), [false, true, false]),
+            (node(&[1], true), [false, true, false]),
             (node(&[1, 2], false), [false, true, true]),
             (node(&[2], false), [false, true, true]),
         ] {

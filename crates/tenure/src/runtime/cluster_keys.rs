@@ -9,10 +9,10 @@ use tenure_connect::{
 };
 use tenure_core::{cluster_state::Stored, record::SealingRecord};
 use tenure_store::Store;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 use tracing::{error, info};
 
-use super::calls::{self, TRIES};
+use super::calls::{self, PATIENCE, TRIES};
 use crate::{
     api::backend::Refusal,
     records::{
@@ -31,8 +31,9 @@ pub struct ClusterKeys {
     world: Arc<dyn World>,
     store: Arc<dyn Store>,
     wrapping: Box<dyn Fn() -> WrappingKeys + Send + Sync>,
+    known: watch::Sender<Option<Arc<Keyring>>>,
     /// Held while the store is asked, so that a thousand flows that start ask once.
-    known: Mutex<Option<Arc<Keyring>>>,
+    asking: Mutex<()>,
 }
 
 impl ClusterKeys {
@@ -42,7 +43,13 @@ impl ClusterKeys {
         store: Arc<dyn Store>,
         wrapping: impl Fn() -> WrappingKeys + Send + Sync + 'static,
     ) -> Arc<ClusterKeys> {
-        Arc::new(ClusterKeys { world, store, wrapping: Box::new(wrapping), known: Mutex::default() })
+        Arc::new(ClusterKeys {
+            world,
+            store,
+            wrapping: Box::new(wrapping),
+            known: watch::Sender::default(),
+            asking: Mutex::default(),
+        })
     }
 
     /// The keys to seal with. They are read each time: a store that went back in time may have lost those that were known.
@@ -129,11 +136,18 @@ impl ClusterKeys {
 impl KeySource for ClusterKeys {
     fn having<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<Arc<Keyring>, String>> {
         Box::pin(async move {
-            let mut known = self.known.lock().await;
-            if !known.as_ref().is_some_and(|keyring| keyring.has(key)) {
-                *known = self.stored().await.map_err(|refusal| refusal.to_string())?.map(Arc::new);
+            let known = || self.known.borrow().clone().filter(|keyring| keyring.has(key));
+            if let Some(keyring) = known() {
+                return Ok(keyring);
             }
-            known.clone().ok_or_else(|| "the cluster has no keys".to_owned())
+            let _asking = self.world.within(PATIENCE, self.asking.lock()).await.ok_or("the store does not answer")?;
+            if let Some(keyring) = known() {
+                return Ok(keyring);
+            }
+            let stored = self.stored().await.map_err(|refusal| refusal.to_string())?;
+            let keyring = Arc::new(stored.ok_or("the cluster has no keys")?);
+            self.known.send_replace(Some(Arc::clone(&keyring)));
+            Ok(keyring)
         })
     }
 }

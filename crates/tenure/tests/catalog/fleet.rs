@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use reqwest::Method;
 use serde_json::{Value, json};
 use tenure_fleet::feeds::FeedPlan;
 use tenure_testbed::port::free_port;
@@ -16,9 +17,13 @@ use crate::{
 /// How long the store is watched at rest.
 const REST: Duration = Duration::from_secs(20);
 
+fn kills() -> bool {
+    size("TENURE_TEST_KILLS", 1) != 0
+}
+
 /// SIGKILL to the coordinator, which then starts again.
 async fn disturb(bed: &mut Bed) {
-    if size("TENURE_TEST_KILLS", 1) == 0 {
+    if !kills() {
         return;
     }
     let (api, found) = (bed.api(), std::cell::Cell::new(None));
@@ -58,12 +63,20 @@ async fn flows_follow_a_table_and_no_wrong_answer_stops_them() {
     bed.database().await.batch_execute(&tables).await.expect("the tables are made");
     let catalog = customers(bed, json!({ "postgres": { "url": { "env": "PG_URL" }, "query": "select * from feeds" } }));
 
-    apply(bed, &catalog, &format!("customers created: {first} rows, {first} flows")).await;
+    if kills() {
+        // The command would wait until all flows are there.
+        let (api, body) = (bed.api(), Some(("application/json", catalog.to_string())));
+        api.call(Method::PUT, "/v1/catalogs/customers", body).await.expect("it is applied");
+        until("the first flow is there", PATIENCE, || async { api.flow("c.1").await.is_ok() }).await;
+        disturb(bed).await;
+    } else {
+        apply(bed, &catalog, &format!("customers created: {first} rows, {first} flows")).await;
+    }
     shows(bed, json!({ "rows": first, "running": first })).await;
     says(bed, "catalog ls", 0, "postgres");
     sql(bed, &format!("INSERT INTO feeds SELECT * FROM known WHERE feed_id = {all}")).await;
     becomes(bed, &format!("/v1/flows/c.{all}"), json!({ "state": "running", "catalog": "customers" })).await;
-    says(bed, &format!("flow why c.{all}"), 0, "");
+    says(bed, &format!("flow why c.{all}"), 0, &format!("c.{all} "));
 
     at_rest(bed, all).await;
     rows_break_go_and_come_back(bed, all).await;

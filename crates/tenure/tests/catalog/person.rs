@@ -30,7 +30,8 @@ pub(crate) fn tenure(bed: &mut Bed, line: &str) -> (i32, String) {
 /// The same, where it has to end so and to say that.
 pub(crate) fn says(bed: &mut Bed, line: &str, code: i32, words: &str) {
     let (ended, said) = tenure(bed, line);
-    figure(format!("$ tenure {line}\n{}", said.trim_end()));
+    let lines: Vec<&str> = said.lines().collect();
+    figure(format!("$ tenure {line}\n{}", lines[lines.len().saturating_sub(12)..].join("\n")));
     assert!(ended == code && said.contains(words), "exit code {ended}, and {words:?} was expected");
 }
 

@@ -18,7 +18,7 @@ use crate::{
 async fn a_rows_values_arrive_encoded_whole_and_an_upstream_that_repeats_them_shows_nothing() {
     let bed = &mut Bed::with_roles(&["server", "worker"], &FeedPlan::new(1)).await;
     let upstream = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let url = format!("ws://{}/v1", upstream.local_addr().unwrap());
+    let url = format!("ws://{}/v1?v=2#top", upstream.local_addr().unwrap());
     let row = json!([{ "feed_id": 1, "url": url, "feed": "a&b=%41 ü", "api_key": format!("{MARKER}/+") }]);
     let mut catalog = customers(bed, json!({ "file": { "path": write(bed, "rows.json", row) } }));
     catalog["flow"]["params"]["url"] = json!("${url}");
@@ -31,7 +31,7 @@ async fn a_rows_values_arrive_encoded_whole_and_an_upstream_that_repeats_them_sh
     let mut stream = BufReader::new(timeout(PATIENCE, upstream.accept()).await.unwrap().unwrap().0);
     let mut asked = String::new();
     stream.read_line(&mut asked).await.unwrap();
-    assert_eq!(asked, format!("GET /v1?x=%41&y=%20&feed=a%26b%3D%2541%20%C3%BC&key={MARKER}%2F%2B HTTP/1.1\r\n"));
+    assert_eq!(asked, format!("GET /v1?v=2&x=%41&y=%20&feed=a%26b%3D%2541%20%C3%BC&key={MARKER}%2F%2B HTTP/1.1\r\n"));
     let refusal = format!("HTTP/1.1 403 {MARKER}/+\r\ncontent-length: {}\r\n\r\n{asked}", asked.len());
     stream.write_all(refusal.as_bytes()).await.unwrap();
     let api = bed.api();

@@ -26,7 +26,8 @@ impl Reader {
         if case.catalog.value.forget {
             return Some(self.wind_up(case));
         }
-        self.read_at?;
+        // What an earlier read asked for may be untrue by now.
+        self.read_at.filter(|_| self.error.is_none())?;
         let (state, mut sync) = (case.known.state, case.sync.clone());
         let mut put = self.creations(state);
         if put.is_empty() {
@@ -116,9 +117,12 @@ impl Reader {
         sync.wave = (!flows.is_empty()).then_some(Wave { flows, since: known.at });
     }
 
-    fn shift_hours(&mut self, Case { now, .. }: Case<'_>, sync: &mut CatalogSync) {
+    fn shift_hours(&mut self, Case { now, catalog, .. }: Case<'_>, sync: &mut CatalogSync) {
         if sync.removed.is_empty() || now.since(self.hour_at) >= HOUR {
-            removals::shift(&mut sync.removed);
+            // What is held waits for a person, and not for earlier removals to be forgotten.
+            if self.removals.held(sync, catalog.value.document.removals).is_none() {
+                removals::shift(&mut sync.removed);
+            }
             self.hour_at = now;
         }
     }

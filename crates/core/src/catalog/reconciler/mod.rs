@@ -82,6 +82,8 @@ pub struct Reconciler {
     me: NodeName,
     readers: BTreeMap<CatalogName, Reader>,
     begun: u64,
+    /// When the cluster's keys were last changed.
+    keys: Option<Revision>,
 }
 
 /// One catalog at one step.
@@ -96,7 +98,7 @@ struct Case<'a> {
 impl Reconciler {
     /// Of the server with that name.
     pub fn new(me: NodeName) -> Reconciler {
-        Reconciler { me, readers: BTreeMap::new(), begun: 0 }
+        Reconciler { me, readers: BTreeMap::new(), begun: 0, keys: None }
     }
 
     /// Takes in one input, and says what to do. It wants a tick about twice a second.
@@ -107,6 +109,11 @@ impl Reconciler {
             self.readers.clear();
             return Vec::new();
         };
+        let keys = known.state.sealing.as_ref().map(|keys| keys.modified);
+        if std::mem::replace(&mut self.keys, keys).is_some_and(|former| Some(former) != keys) {
+            // What they have yet to write is sealed with a former key.
+            self.readers.clear();
+        }
         let catalogs = &known.state.catalogs;
         self.readers.retain(|name, reader| {
             reader.office == office && catalogs.get(name).is_some_and(|catalog| catalog.modified == reader.generation)

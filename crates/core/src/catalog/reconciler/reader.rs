@@ -5,8 +5,8 @@ use std::{sync::Arc, time::Duration};
 use super::{Case, Effect, Input, ReaderId};
 use crate::{
     catalog::{
-        BadRow, Catalog, CatalogStatus, HeldFlows, ListDigest, Listing, Owner, Survey, removals::Removals,
-        status::NAMED_MAX, waves::TOLD_AFTER,
+        BadRow, Catalog, CatalogStatus, HeldFlows, ListDigest, Listing, Owner, Survey, document::EVERY_MIN,
+        removals::Removals, status::NAMED_MAX, waves::TOLD_AFTER,
     },
     cluster_state::Stored,
     coordinator::{BatchResult, Office},
@@ -42,7 +42,9 @@ pub(super) struct Reader {
     /// The number of reads that people had asked for when the last one began, and when the last that has ended did.
     asked: u64,
     answered: Option<u64>,
-    error: Option<String>,
+    /// When the last read ended, and why it did not count.
+    ended_at: Moment,
+    pub(super) error: Option<String>,
     tell_at: Moment,
 }
 
@@ -78,6 +80,7 @@ impl Reader {
             writing: Writing::Next(now),
             asked: 0,
             answered: None,
+            ended_at: now,
             error: None,
             tell_at: now,
         }
@@ -115,7 +118,8 @@ impl Reader {
                 effects.push(Effect::Commit(self.id, commit));
             }
         }
-        if !catalog.value.forget && matches!(self.reading, Reading::Next(at) if at <= now || sync.asked != self.asked) {
+        let is_asked = sync.asked != self.asked && now.since(self.ended_at) >= EVERY_MIN.0;
+        if !catalog.value.forget && matches!(self.reading, Reading::Next(at) if at <= now || is_asked) {
             (self.reading, self.asked) = (Reading::UnderWay, sync.asked);
             effects.push(Effect::Read(self.id, Arc::clone(&catalog.value)));
         }
@@ -139,7 +143,7 @@ impl Reader {
             Reading::Ended(read) => read,
             other @ (Reading::Next(_) | Reading::UnderWay) => return self.reading = other,
         };
-        (self.answered, self.tell_at) = (Some(self.asked), now);
+        (self.answered, self.ended_at, self.tell_at) = (Some(self.asked), now, now);
         let survey = match read {
             Ok(listing) => Survey::of(listing, &self.owner, document.adopt, known.state),
             Err(why) => {

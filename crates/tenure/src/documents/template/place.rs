@@ -43,6 +43,18 @@ impl Place {
     }
 }
 
+/// A value that the key at that path takes, with which a template is tried before there are rows.
+pub(super) fn sample(path: &[&str]) -> &'static str {
+    match path.last().copied() {
+        Some("freshness" | "reconnect" | "every") => "1s",
+        Some("readers") => "many",
+        Some("on_lease_loss") => "stop",
+        Some("on_conflict") => "skip",
+        Some("order") => "increasing",
+        _ => "1",
+    }
+}
+
 /// A connection string can name files and sockets of the node. One that a row has a part in names a host, and only the
 /// options that stand in the template (`is_whole`: all of it is the row's).
 pub(super) fn check_connection(url: &str, is_whole: bool) -> Result<(), &'static str> {

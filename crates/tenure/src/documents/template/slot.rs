@@ -21,6 +21,8 @@ pub(super) struct Slot {
     pub(super) place: Place,
     /// True if one of its columns is among the catalog's `secrets`.
     pub(super) is_secret: bool,
+    /// A value that its key takes.
+    pub(super) sample: &'static str,
 }
 
 /// Cuts a text into its pieces; texts that follow each other are one.
@@ -53,7 +55,7 @@ pub(super) fn columns(pieces: &[Piece]) -> impl Iterator<Item = &str> {
 }
 
 impl Slot {
-    /// The text for that row; none if its key is to be left out. Without a row, columns have their defaults, or `1`.
+    /// The text for that row; none if its key is to be left out. Without a row, columns have their defaults, or samples.
     pub(super) fn fill(&self, row: Option<&Row<'_>>) -> Result<Option<String>, String> {
         let (mut filled, is_whole) = (String::new(), self.pieces.len() == 1);
         for piece in &self.pieces {
@@ -72,9 +74,9 @@ impl Slot {
                     filled.push_str(&percent::component(&cell.text));
                 }
                 (Some(cell), _) => filled.push_str(&cell.text),
-                (None, Some("null")) if is_whole => return Ok(row.is_none().then(|| "1".to_owned())),
+                (None, Some("null")) if is_whole => return Ok(row.is_none().then(|| self.sample.to_owned())),
                 (None, Some(default)) => filled.push_str(default),
-                (None, None) if row.is_none() => filled.push('1'),
+                (None, None) if row.is_none() => filled.push_str(if is_whole { self.sample } else { "1" }),
                 (None, None) => return Err(format!("the row has no {name}")),
             }
         }

@@ -122,6 +122,7 @@ fn a_template_is_refused_with_its_place_before_any_row_is_read() {
         (json!({ "labels": { "a": "${/Key/part}" } }), "flow.labels.a: /Key/part is a secret"),
         (json!({ "params": { "key": "${api_key}" } }), "secrets: the template has no column key"),
         (json!({ "params": { "key": "${key}", "b": { "sealed": "***" } } }), "cannot be applied"),
+        (json!({ "supervision": { "freshness": "${x|null}", "reconect": "1s" } }), "unknown key `reconect`"),
         (json!({ "id": "c" }), "flow.id: needs a column"),
         (json!({ "id": "C.${id}" }), "is not a flow id"),
         (json!({ "id": "c.${id" }), "is not closed"),

@@ -141,7 +141,6 @@ fn changed(snapshot: &ClusterSnapshot, name: &CatalogName, change: CatalogChange
 }
 
 /// The next records that a former key has sealed, sealed anew: a catalog, or flows after that one, and the last of them.
-/// Catalogs come first, since their readers then drop what they had sealed before.
 fn resealed_records(state: &ClusterState, after: Option<&FlowId>, keyring: &Keyring) -> (Option<FlowId>, Txn) {
     for there in state.catalogs.values() {
         if let Some(document) = resealed(&there.value.document, keyring) {
