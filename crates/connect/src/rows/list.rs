@@ -18,6 +18,11 @@ pub struct RowList {
 }
 
 impl RowList {
+    /// The rows, in their order.
+    pub fn rows(&self) -> &[Box<RawValue>] {
+        &self.rows
+    }
+
     /// Adds a row.
     ///
     /// # Errors

@@ -509,7 +509,10 @@ async fn events_go_on_after_the_last_one_seen() {
 /// Its alerts would be silent for ever.
 #[tokio::test]
 async fn the_manual_names_no_metric_that_is_not_there() {
-    let (_, router) = bench();
+    let (backend, router) = bench();
+    let catalog = r#"{"document": {"catalog": "c", "from": {"exec": {"name": "x"}}, "flow": {}}}"#;
+    let stored = |at| tenure_core::cluster_state::Stored::fresh(serde_json::from_str(catalog).unwrap(), at);
+    backend.write(|at| Fact::Catalog("c".parse().unwrap(), Some(stored(at))));
     let body = axum::body::to_bytes(send(&router, "GET", "/metrics", "").await.into_body(), usize::MAX).await.unwrap();
     let mut known = String::from_utf8(body.to_vec()).unwrap();
     encode(&mut known, &Metrics::default().registry()).unwrap();

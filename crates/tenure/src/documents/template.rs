@@ -90,6 +90,14 @@ impl Template {
         problems.map(|it| problem(&it.path, &it.message)).collect()
     }
 
+    /// A column that `where` needs and none of these rows has: the list would seem empty, and nobody would know why.
+    pub fn unknown_column(&self, rows: &[Box<RawValue>]) -> Option<&str> {
+        let is_known =
+            |column: &str| rows.iter().filter_map(|row| Row::of(row)).any(|row| !matches!(row.get(column), Ok(None)));
+        let needed = self.only.iter().filter(|(_, values)| !rows.is_empty() && !values.include(None));
+        needed.map(|(column, _)| column.as_str()).find(|column| !is_known(column))
+    }
+
     /// The flow of the row with that number; none if `where` leaves the row out.
     pub fn fill(&self, number: usize, json: &RawValue) -> Option<Result<Document, BadRow>> {
         let row = Row::of(json);

@@ -34,6 +34,9 @@ impl Lister {
         let template = Template::new(&catalog).map_err(|problems| problems[0].to_string())?;
         let read = self.world.within(READ_WITHIN, self.rows.read(&catalog.from)).await;
         let rows = read.ok_or_else(|| format!("the list was not read within {READ_WITHIN:?}"))??;
+        if let Some(column) = template.unknown_column(rows.rows()) {
+            return Err(format!("no row has the column {column}, which `where` asks for"));
+        }
         let mut listing = Listing::default();
         for (row, number) in rows.into_iter().zip(1..) {
             if let Some(mut flow) = template.fill(number, &row) {

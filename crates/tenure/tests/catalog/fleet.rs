@@ -85,7 +85,7 @@ async fn flows_follow_a_table_and_no_wrong_answer_stops_them() {
     people_are_heeded(bed, all).await;
     let feeds = bed.all_feeds();
     bed.close(&feeds).await;
-    says(bed, "verify --url-env PG_URL --table trades --sequence seq --per feed", 0, "");
+    says(bed, "verify --url-env PG_URL --table trades --sequence seq --per feed", 0, "nothing wrong");
     an_empty_table(bed, all).await;
 }
 

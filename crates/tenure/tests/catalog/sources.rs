@@ -150,6 +150,8 @@ async fn a_catalog_is_checked_read_removed_and_adopts_its_flows_again() {
     let mut catalog = customers(bed, json!({ "file": { "path": path } }));
     write(bed, "other.json", catalog.to_string().replace("c.${", "d.${"));
     says(bed, "apply -f other.json", 1, "cannot be changed");
+    write(bed, "other.json", catalog.to_string().replacen('{', r#"{"where": {"enabeld": true},"#, 1));
+    says(bed, "catalog check other.json", 1, "no row has the column enabeld");
 
     says(bed, "catalog rm customers", 0, "its flows go on");
     let token = becomes(bed, "/v1/flows/c.1", json!({ "catalog": null, "state": "running" })).await["token"].clone();

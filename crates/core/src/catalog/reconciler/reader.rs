@@ -119,7 +119,9 @@ impl Reader {
             }
         }
         let is_asked = sync.asked != self.asked && now.since(self.ended_at) >= EVERY_MIN.0;
-        if !catalog.value.forget && matches!(self.reading, Reading::Next(at) if at <= now || is_asked) {
+        // Reading a long list again would hold up the creation of its flows, and have it in memory twice.
+        let is_creating = !self.survey.new.is_empty() && !matches!(self.writing, Writing::Next(_));
+        if !catalog.value.forget && !is_creating && matches!(self.reading, Reading::Next(at) if at <= now || is_asked) {
             (self.reading, self.asked) = (Reading::UnderWay, sync.asked);
             effects.push(Effect::Read(self.id, Arc::clone(&catalog.value)));
         }

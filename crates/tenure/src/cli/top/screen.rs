@@ -205,7 +205,7 @@ voter n2 is gone
 NODE  STATE      FLOWS  RUNNING  RECORDS/S  FULL
 n2    gone
 n1    live           3        1          8  50 %";
-        assert_eq!(shown(40, 40)[5], "        is not set");
+        assert_eq!(shown(40, 40)[5], "        not set");
         assert_eq!(shown(100, 40).join("\n"), expected);
     }
 

@@ -12,7 +12,7 @@ pub(super) struct Row<'r>(BTreeMap<String, &'r RawValue>);
 pub(super) struct Cell {
     /// A number is as it was written, so that no digit is lost.
     pub(super) text: String,
-    /// A number that other programs write in other ways, such as `7.0` or `1e21`.
+    /// A number that other programs write in other ways, such as `7.50` or `1e21`.
     pub(super) is_float: bool,
 }
 
@@ -37,7 +37,11 @@ impl<'r> Row<'r> {
                 Cell { text, is_float: false }
             }
             Some(b't' | b'f') => Cell { text: json.to_owned(), is_float: false },
-            Some(_) => Cell { text: json.to_owned(), is_float: json.contains(['.', 'e', 'E']) },
+            Some(_) => {
+                // Exports write a port as 9001.0. A double holds fifteen digits exactly.
+                let number = json.strip_suffix(".0").filter(|whole| whole.len() <= 15).unwrap_or(json);
+                Cell { text: number.to_owned(), is_float: number.contains(['.', 'e', 'E']) }
+            }
         };
         // With a line break a row could speak to the upstream in our name.
         if cell.text.contains(char::is_control) {

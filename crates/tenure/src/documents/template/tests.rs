@@ -32,7 +32,7 @@ fn a_value_becomes_what_its_key_wants() {
         "supervision": { "freshness": "${freshness|null}" },
     });
     let row =
-        r#"{"ID": 123456789012345678901, "n": 7, "w": "3", "tls": "TRUE", "port": null, "place": {"zones": [1, 2]}}"#;
+        r#"{"ID": 123456789012345678901, "n": 7.0, "w": "3", "tls": "TRUE", "port": null, "place": {"zones": [1, 2]}}"#;
     let flow = flow(keys, row);
     assert_eq!(flow["id"], "c.123456789012345678901");
     assert_eq!(flow["labels"], json!({ "n": "7", "zone": "2", "price": "${n}" }));
