@@ -33,8 +33,7 @@ impl Invariant for StartsArePaced {
             Event::Up { pid, pace, .. } => drop(self.budgets.insert(*pid, *pace)),
             Event::ClockWrong(pid) => drop(self.budgets.remove(pid)),
             // To have stood still is no excuse: the bucket fills by a clock that went on, or stood still, too, and
-            // a claim follows its turn at once. (That of an updated flow waits for the former pipeline; people
-            // update one at a time.)
+            // a claim follows its start at once.
             Event::Jumped(pid) => self.jumps.entry(*pid).or_default().push_back(now),
             Event::ClaimSent { pid, runs: true, .. } => {
                 let starts = self.starts.entry(*pid).or_default();

@@ -10,6 +10,9 @@ use crate::{id::FlowId, moment::Moment};
 pub struct StartLimit {
     per_second: u32,
     milli_tokens: u64,
+    /// A second bucket, for the starts themselves. An updated flow is halted in its turn and starts when it has ended,
+    /// and behind a slow sink many end at once.
+    milli_starts: u64,
     filled: Moment,
     queue: VecDeque<FlowId>,
     /// Who is in the queue; nobody is twice.
@@ -26,7 +29,7 @@ impl StartLimit {
     pub fn new(per_second: u32) -> StartLimit {
         let per_second = per_second.max(1);
         let (queue, waiting) = (VecDeque::new(), BTreeSet::new());
-        StartLimit { per_second, milli_tokens: u64::MAX, filled: Moment(0), queue, waiting }
+        StartLimit { per_second, milli_tokens: u64::MAX, milli_starts: u64::MAX, filled: Moment(0), queue, waiting }
     }
 
     /// Joins the queue, or keeps its place in it.
@@ -39,8 +42,7 @@ impl StartLimit {
     /// The next flow, if it may start now. Its turn costs nothing until it is spent, so that who
     /// no longer wants it holds up nobody.
     pub fn take(&mut self, now: Moment) -> Option<FlowId> {
-        self.fill(now);
-        if self.milli_tokens < ONE {
+        if !self.allows_start(now) || self.milli_tokens < ONE {
             return None;
         }
         let flow = self.queue.pop_front()?;
@@ -48,7 +50,18 @@ impl StartLimit {
         Some(flow)
     }
 
-    /// The flow that was taken last has started.
+    /// True if a flow that has had its turn may start now.
+    pub fn allows_start(&mut self, now: Moment) -> bool {
+        self.fill(now);
+        self.milli_starts >= ONE
+    }
+
+    /// A flow has started.
+    pub fn started(&mut self) {
+        self.milli_starts = self.milli_starts.saturating_sub(ONE);
+    }
+
+    /// The flow that was taken last has used its turn.
     pub fn spend(&mut self) {
         self.milli_tokens = self.milli_tokens.saturating_sub(ONE);
     }
@@ -68,8 +81,9 @@ impl StartLimit {
         let passed = now.since(self.filled).as_millis() as u64;
         self.filled = self.filled.max(now);
         let room = (u64::from(self.per_second) * BURST_MS).max(ONE);
-        self.milli_tokens =
-            self.milli_tokens.saturating_add(passed.saturating_mul(u64::from(self.per_second))).min(room);
+        for bucket in [&mut self.milli_tokens, &mut self.milli_starts] {
+            *bucket = bucket.saturating_add(passed.saturating_mul(u64::from(self.per_second))).min(room);
+        }
     }
 }
 

@@ -102,7 +102,9 @@ impl NodeMachine {
             return;
         }
         match &local.stage {
-            Stage::Idle if local.has_turn && self.may_start() => self.start(now, flow, local, order),
+            Stage::Idle if local.has_turn && self.may_start() && self.pacer.allows_start(now) => {
+                self.start(now, flow, local, order)
+            }
             Stage::Idle => self.enqueue(flow, local),
             Stage::Resting { parked: None, at: rested } if *rested != at => self.enqueue(flow, local),
             Stage::Resting { parked: Some(then), .. } | Stage::Backoff { order: then, .. }
@@ -316,6 +318,7 @@ impl NodeMachine {
     }
 
     fn start(&mut self, now: Moment, flow: &FlowId, local: &mut Local, order: Arc<InboxOrder>) {
+        self.pacer.started();
         let token = local.claim(&order);
         let quiet = local.trail.starts(&order);
         local.stage = Stage::Running { token, order: Arc::clone(&order), open_since: None };
