@@ -34,6 +34,19 @@ pub enum Order<P> {
     Cut(BatchId),
 }
 
+/// Ends when that batch is cut.
+pub(super) async fn cut<P>(orders: &mut mpsc::UnboundedReceiver<Order<P>>, batch: BatchId) {
+    loop {
+        match orders.recv().await {
+            Some(Order::Cut(which)) if which == batch => return,
+            // A writer has one order at a time.
+            Some(_) => {}
+            // The hub is gone and so is everybody who waits; let it end.
+            None => return,
+        }
+    }
+}
+
 /// Takes orders to one writer, without waiting.
 pub type ToWriter<P> = Box<dyn Fn(Order<P>) + Send + Sync>;
 

@@ -10,6 +10,7 @@ pub mod postgres;
 pub(crate) mod refusals;
 pub mod sqlite;
 pub mod stdout;
+mod timestamp;
 
 use std::{collections::BTreeMap, fmt};
 

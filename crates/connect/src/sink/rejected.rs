@@ -1,6 +1,11 @@
 //! Records kept aside: in which form, and how many.
 
-use std::{borrow::Cow, fmt::Write as _};
+use std::{
+    borrow::Cow,
+    collections::HashMap,
+    fmt::Write as _,
+    sync::{Mutex, PoisonError},
+};
 
 use super::committer::RefusedRow;
 use crate::record::{Cell, Rejected, Row};
@@ -8,6 +13,28 @@ use crate::record::{Cell, Rejected, Row};
 /// Per flow, only so many of the newest stay in `tenure_rejected`: what a night of a feed brings that sends a
 /// bad record each half second.
 pub const ASIDE_KEPT: usize = 100_000;
+
+/// After so many records that were kept aside the oldest are looked for.
+const COUNTED_EVERY: u32 = 1_000;
+
+/// How many records of each flow were kept aside since its oldest were looked for.
+#[derive(Default)]
+pub(super) struct AsideCounts(Mutex<HashMap<Box<str>, u32>>);
+
+impl AsideCounts {
+    /// True if it is time to look for the flow's oldest records: at the first one, because nobody knows what
+    /// was there before, and then once in a while.
+    pub(super) fn one_more(&self, flow: &str) -> bool {
+        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        match kept.get_mut(flow) {
+            Some(count) => {
+                *count = (*count + 1) % COUNTED_EVERY;
+                *count == 0
+            }
+            None => kept.insert(flow.into(), 0).is_none(),
+        }
+    }
+}
 
 /// A row that the table refused, as a rejected record: the record itself where it is the only
 /// cell, else the cells as a JSON object.

@@ -1,7 +1,5 @@
 //! The opening of a WebSocket (RFC 6455, section 4), as lenient as servers need it.
 
-use std::time::{Duration, SystemTime};
-
 use tenure_core::{
     flow::{Reason, reason::Code},
     id::FlowId,
@@ -12,20 +10,15 @@ use tokio::{
 };
 use tokio_tungstenite::tungstenite::handshake::{client::generate_key, derive_accept_key};
 
-use super::upstreams::Call;
+use super::{
+    refusal::{Refusal, WORDS_MAX, WORDS_WITHIN},
+    upstreams::Call,
+};
 
 /// An answer's head may be as long as this.
 const HEAD_MAX: usize = 64 * 1024;
 /// So many headers are read.
 const HEADERS_MAX: usize = 128;
-/// So much of what a server says instead of opening a WebSocket is shown.
-const WORDS_MAX: usize = 300;
-
-/// Nobody is left alone for longer, ...
-const BAN_MAX: Duration = Duration::from_secs(24 * 3600);
-/// ... and a server that is out of order is asked again after this long at the latest: it may be back sooner than it
-/// thought.
-const OUTAGE_MAX: Duration = Duration::from_secs(60);
 
 /// What is asked for.
 pub(super) struct Request<'r> {
@@ -72,10 +65,14 @@ where
     answer.parse(&came).map_err(|error| failed(&error))?;
     let answer = Answer(answer);
     if answer.0.code != Some(101) {
-        if let Some(wait) = answer.wait() {
-            if answer.0.code == Some(429) { call.had_too_many_of(request.flow, wait) } else { call.was_refused(wait) }
-        }
-        let words = answer.words(stream, rest).await;
+        let refusal = Refusal {
+            status: answer.0.code.unwrap_or_default(),
+            phrase: answer.0.reason.unwrap_or_default(),
+            retry_after: answer.header("retry-after"),
+            location: answer.header("location"),
+        };
+        refusal.heed(call, request.flow);
+        let words = refusal.words(answer.body(stream, rest).await);
         return Err(Reason::new(Code::SourceFailed, format!("{place} answered {words} and opened no WebSocket")));
     }
     answer.check(&key, request.subprotocol).map_err(|wrong| failed(&wrong))?;
@@ -127,26 +124,8 @@ impl Answer<'_, '_> {
         }
     }
 
-    /// For how long the server wants to be left alone, if it has enough of us.
-    fn wait(&self) -> Option<Duration> {
-        let status = self.0.code.unwrap_or_default();
-        let after = self.header("retry-after").and_then(|after| {
-            let seconds = after.parse().ok().map(Duration::from_secs);
-            // A date that has passed is no wait.
-            seconds.or_else(|| {
-                Some(httpdate::parse_http_date(after).ok()?.duration_since(SystemTime::now()).unwrap_or_default())
-            })
-        });
-        let longest = if status == 503 { OUTAGE_MAX } else { BAN_MAX };
-        match after {
-            Some(wait) => Some(wait.min(longest)),
-            None => matches!(status, 429 | 503).then_some(Duration::ZERO),
-        }
-    }
-
-    /// The status, and what the server says about it.
-    async fn words<S: AsyncRead + Unpin>(&self, stream: &mut S, mut said: Vec<u8>) -> String {
-        let status = format!("{} {}", self.0.code.unwrap_or_default(), self.0.reason.unwrap_or_default());
+    /// The beginning of what the server says about its status.
+    async fn body<S: AsyncRead + Unpin>(&self, stream: &mut S, mut said: Vec<u8>) -> Vec<u8> {
         let length = self.header("content-length").and_then(|length| length.parse().ok()).unwrap_or(WORDS_MAX);
         let all = async {
             while said.len() < length.min(WORDS_MAX) {
@@ -156,15 +135,7 @@ impl Answer<'_, '_> {
             }
         };
         // What has come until then is enough.
-        let _late = timeout(Duration::from_millis(500), all).await;
-        said.truncate(WORDS_MAX);
-        let said = String::from_utf8_lossy(&said).split_whitespace().collect::<Vec<_>>().join(" ");
-        // Its parameters may be those that the flow sent.
-        let place = |place: &str| place.split(['?', '#']).next().unwrap_or_default().to_owned();
-        let to = self.header("location").map(|to| format!(" to {}", place(to))).unwrap_or_default();
-        let wait =
-            self.header("retry-after").map(|wait| format!(", to be asked again after {wait}")).unwrap_or_default();
-        let said = if said.is_empty() { String::new() } else { format!(" ({said})") };
-        format!("{}{to}{wait}{said}", status.trim())
+        let _late = timeout(WORDS_WITHIN, all).await;
+        said
     }
 }

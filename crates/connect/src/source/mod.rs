@@ -19,6 +19,8 @@ pub mod exec;
 mod handshake;
 mod names;
 pub mod opener;
+mod refusal;
+mod request;
 mod secrets;
 mod spawner;
 mod tcp;

@@ -17,6 +17,7 @@ use super::{
     OPEN_WITHIN, Opener, Source,
     conversation::{Names, Script},
     exec::{self, ExecList},
+    request,
     secrets::Secrets,
     tcp,
     tls::Trust,
@@ -77,7 +78,7 @@ impl Opener for Sources {
         let plain = |name: &str| document.params.get(name)?.plain().map(str::to_owned);
         let address = tcp.as_ref().map(|tcp| tcp.address.clone());
         let address =
-            address.or_else(|| websocket::address(&websocket::uri(document, websocket.as_ref()?, plain).ok()?));
+            address.or_else(|| request::address(&request::uri(document, &websocket.as_ref()?.url, plain).ok()?));
         self.upstreams.hurdle(&address?, &document.id)
     }
 }

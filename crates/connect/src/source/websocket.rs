@@ -13,7 +13,7 @@ use tenure_core::{
     flow::{
         Reason,
         reason::Code,
-        spec::{Document, Text, WebSocket, fill, leading},
+        spec::{Document, WebSocket},
     },
     id::FlowId,
 };
@@ -22,7 +22,7 @@ use tokio_tungstenite::{
     WebSocketStream,
     tungstenite::{
         Error, Message,
-        http::{Uri, uri::InvalidUri},
+        http::Uri,
         protocol::{CloseFrame, Role, WebSocketConfig, frame::coding::CloseCode},
     },
 };
@@ -32,11 +32,11 @@ use super::{
     conversation::{Line, Names, Said, Script, begin, max_line},
     dial::dial,
     handshake::{Request, shake},
+    request::{address, headers, is_secure, shown, uri},
     secrets::Secrets,
     tls::{Files, Trust},
     upstreams::Call,
 };
-use crate::percent;
 
 /// Messages up to this size are taken in even where `max_line` is less, so that a record that is
 /// too long is kept aside like any other bad record, and does not end its connection.
@@ -69,26 +69,16 @@ impl Invitation {
     ) -> Result<Invitation, Reason> {
         let failed =
             |detail: &dyn std::fmt::Display| Reason::new(Code::SourceFailed, format!("the WebSocket's url: {detail}"));
-        let uri = uri(document, ws, |name| names.value(name)).map_err(|error| failed(&error))?;
+        let uri = uri(document, &ws.url, |name| names.value(name)).map_err(|error| failed(&error))?;
         if !matches!(uri.scheme_str(), Some("ws" | "wss")) {
             return Err(failed(&"it must start with ws:// or wss://"));
         }
         let address = address(&uri).ok_or_else(|| failed(&"it names no host"))?;
-        let header = |(name, value): (&String, &Text)| {
-            let value = match value {
-                Text::Plain(template) => fill(template, |name| names.value(name)),
-                Text::Literal { .. } | Text::Secret(_) => secrets.text(value),
-            };
-            match value.contains(['\r', '\n', '\0']) {
-                true => Err(Reason::new(Code::SourceFailed, format!("the header {name} would hold a line break"))),
-                false => Ok((name.clone(), value)),
-            }
-        };
         Ok(Invitation {
             uri,
             address,
             place: shown(&ws.url).into(),
-            headers: ws.headers.iter().map(header).collect::<Result<_, _>>()?,
+            headers: headers(&ws.headers, names, secrets)?,
             subprotocol: ws.subprotocol.clone(),
             flow: document.id.clone(),
             files: Files { ca: ws.tls_ca.clone(), certificate: ws.tls_cert.clone(), key: ws.tls_key.clone() },
@@ -114,35 +104,6 @@ pub(super) async fn open(
     }
 }
 
-/// The URL with its names filled in. A plain parameter may be a part of the URL itself, with all that belongs there, and so
-/// is whatever begins it. Anything else is nothing but text.
-pub(super) fn uri(
-    document: &Document,
-    ws: &WebSocket,
-    value: impl Fn(&str) -> Option<String>,
-) -> Result<Uri, InvalidUri> {
-    let within = |name: &str| {
-        let is_part =
-            !matches!(name, "position" | "session") && matches!(document.params.get(name), Some(Text::Plain(_)));
-        value(name).map(|value| if is_part { value } else { percent::component(&value) })
-    };
-    let begun = leading(&ws.url).and_then(|(name, rest)| Some((value(name)?, rest)));
-    let (beginning, rest) = begun.unwrap_or((String::new(), &ws.url));
-    let (beginning, rest) = (beginning.split('#').next().unwrap_or_default(), fill(rest, within));
-    // Both may have a query.
-    let more = rest.strip_prefix('?').filter(|_| beginning.contains('?'));
-    encoded(&more.map_or_else(|| format!("{beginning}{rest}"), |more| format!("{beginning}&{more}"))).parse()
-}
-
-/// `host:port` of a URL.
-pub(super) fn address(uri: &Uri) -> Option<String> {
-    Some(format!("{}:{}", uri.host()?, uri.port_u16().unwrap_or(if is_secure(uri) { 443 } else { 80 })))
-}
-
-fn is_secure(uri: &Uri) -> bool {
-    uri.scheme_str().is_some_and(|scheme| scheme.eq_ignore_ascii_case("wss"))
-}
-
 async fn greet<S>(mut stream: S, invitation: &Invitation, script: Script, call: Call) -> Result<Box<dyn Source>, Reason>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -162,18 +123,6 @@ where
         .max_frame_size(Some(longest));
     let socket = WebSocketStream::from_partially_read(stream, came, Role::Client, Some(config)).await;
     begin(Socket { socket, place: Arc::clone(place), call, out: VecDeque::new() }, script).await
-}
-
-fn shown(url: &str) -> String {
-    let url = url.split(['?', '#']).next().unwrap_or_default().trim();
-    let Some((scheme, place)) = url.split_once("://") else { return url.to_owned() };
-    let (host, path) = place.split_at(place.find('/').unwrap_or(place.len()));
-    format!("{scheme}://{}{path}", host.rsplit_once('@').map_or(host, |(_, host)| host))
-}
-
-/// Writes what no URL may hold as what it stands for.
-fn encoded(url: &str) -> String {
-    percent::encoded(url.trim(), |byte| matches!(byte, b'!'..=b'~') && !b"\"<>\\^`{|}".contains(&byte))
 }
 
 struct Socket<S> {
@@ -267,21 +216,5 @@ impl<S> Socket<S> {
             _ => (Code::SourceFailed, ""),
         };
         Reason::new(code, format!("the WebSocket of {} broke: {error}{hint}", self.place))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn what_is_shown_of_a_url_holds_no_secret() {
-        assert_eq!(shown("wss://me:geheim@h:1/{key}/x?token=geheim"), "wss://h:1/{key}/x");
-        assert_eq!(shown("ws://h?token={key}"), "ws://h");
-    }
-
-    #[test]
-    fn what_no_url_may_hold_is_encoded() {
-        assert_eq!(encoded(" ws://h/a b?q=[\"ü\"]&n=1%202 "), "ws://h/a%20b?q=[%22%C3%BC%22]&n=1%202");
     }
 }

@@ -20,10 +20,10 @@ use crate::{
     api::views::{FlowLine, StateView},
     documents::Gathered,
     verify::{
+        databases::{OpenSink, Trouble},
         finding::Finding,
         moment,
         roster::{ClusterWord, KnownCluster},
-        sql::{OpenSink, Trouble},
         target::{CheckedSink, Claims},
     },
 };

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   target (which sinks, tables, flows)
-//!     | sql/ (a thin shell: it only asks)
+//!     | databases/ (a thin shell: it only asks)
 //!     v
 //!   facts --> fence, rows, roster    one moment, in one snapshot
 //!         --> watch                  two looks, one after the other
@@ -12,7 +12,7 @@
 //!   findings
 //! ```
 //!
-//! Everything but `sql` is a function of facts. A finding that is a *violation* cannot come from a
+//! Everything but `databases` is a function of facts. A finding that is a *violation* cannot come from a
 //! sink that only Tenure writes to; whatever may have an honest reason is a *note*.
 
 pub mod fence;
@@ -20,7 +20,7 @@ pub mod finding;
 pub mod moment;
 pub mod roster;
 pub mod rows;
-pub mod sql;
+pub mod databases;
 pub mod target;
 pub mod trail;
 pub mod watch;

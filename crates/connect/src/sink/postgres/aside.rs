@@ -54,7 +54,7 @@ pub(super) async fn keep_aside(
     ];
     session.client.execute_typed(KEEP, &values).await?;
     // To count them costs more than to keep them, so it is done once in a while.
-    flows.retain(|flow| shared.kept_aside(flow));
+    flows.retain(|flow| shared.kept.one_more(flow));
     flows.dedup();
     if flows.is_empty() {
         return Ok(());

@@ -2,7 +2,7 @@
 //! for clearing the way while the others are busy.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::BTreeMap,
     sync::{
         Arc, Mutex, PoisonError,
         atomic::{AtomicBool, Ordering},
@@ -25,7 +25,7 @@ use super::{
     session::{Backend, OwnPids, Purpose, Session, spoken, unreachable},
     table::Layouts,
 };
-use crate::world::World;
+use crate::{sink::rejected::AsideCounts, world::World};
 
 /// A claim or a batch that waits this long for a lock has its way cleared.
 const BLOCKED_AFTER: Duration = Duration::from_millis(500);
@@ -35,8 +35,6 @@ const WATCHED_AFTER: Duration = Duration::from_secs(5);
 const WATCHED_EVERY: Duration = Duration::from_secs(2);
 /// To log in has deadlines of its own, for each host; this one is for what is asked right after.
 const OPEN_MAX: Duration = Duration::from_secs(20);
-/// After so many records that were kept aside the oldest are looked for.
-const COUNTED_EVERY: u32 = 1_000;
 
 /// Ends backends of Tenure (other than this process's own) that stand in a backend's way and wait for a client
 /// that does not go on. One that works gets out of the way by itself, and one that waits for a standby has
@@ -71,8 +69,7 @@ pub(super) struct Shared {
     told_about_rights: AtomicBool,
     /// What each writer, and the desk, waits for, if that takes long.
     notes: Mutex<[Option<Reason>; WRITERS + 1]>,
-    /// How many records of a flow were kept aside since the oldest were looked for.
-    kept: Mutex<HashMap<Box<str>, u32>>,
+    pub(super) kept: AsideCounts,
 }
 
 impl Shared {
@@ -86,7 +83,7 @@ impl Shared {
             aside: tokio::sync::Mutex::new(None),
             told_about_rights: AtomicBool::new(false),
             notes: Mutex::default(),
-            kept: Mutex::default(),
+            kept: AsideCounts::default(),
         })
     }
 
@@ -104,19 +101,6 @@ impl Shared {
         tokio::select! {
             opened = opening => opened,
             () = self.world.sleep(OPEN_MAX) => Err(self.reason("the server lets us in and does not answer")),
-        }
-    }
-
-    /// True if it is time to look for the flow's oldest records: at the first one, because nobody knows what
-    /// was there before, and then once in a while.
-    pub(super) fn kept_aside(&self, flow: &str) -> bool {
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
-        match kept.get_mut(flow) {
-            Some(count) => {
-                *count = (*count + 1) % COUNTED_EVERY;
-                *count == 0
-            }
-            None => kept.insert(flow.into(), 0).is_none(),
         }
     }
 

@@ -12,7 +12,7 @@ use super::{
     },
     Verify, about, batches_of, in_short, told, verdict,
 };
-use crate::verify::{finding::Finding, sql, target::CheckedSink, trail::TrailSummary};
+use crate::verify::{databases, finding::Finding, target::CheckedSink, trail::TrailSummary};
 
 /// A sink's trail.
 #[derive(Serialize)]
@@ -61,7 +61,9 @@ fn tell(judged: &Judged) -> Result<(), Failure> {
 
 /// Prints or runs the scripts that begin or remove trails.
 pub(super) async fn script(how: &Verify, format: Format, targets: &[CheckedSink]) -> Result<(), Failure> {
-    let of = |database: &Database| if how.install_audit { sql::install(database) } else { sql::remove(database) };
+    let of = |database: &Database| {
+        if how.install_audit { databases::install(database) } else { databases::remove(database) }
+    };
     for CheckedSink { database, .. } in targets {
         let script = of(database);
         if !how.apply {
@@ -73,7 +75,7 @@ pub(super) async fn script(how: &Verify, format: Format, targets: &[CheckedSink]
             }
             continue;
         }
-        sql::run(database, &script).await?;
+        databases::run(database, &script).await?;
         let done = if how.install_audit { "the audit trail has begun" } else { "the audit trail is removed" };
         match format {
             Format::Table => show::line(format!("{}: {done}", about(database)))?,

@@ -18,9 +18,9 @@ use super::{
     Verify, about, batches_of, in_short, told, verdict,
 };
 use crate::verify::{
+    databases::OpenSink,
     fence::{self, Fences},
     finding::Finding,
-    sql::OpenSink,
     target::CheckedSink,
     watch::{Progress, compare},
 };

@@ -1,0 +1,86 @@
+//! The URL and the headers with which a source asks for its feed.
+
+use std::collections::BTreeMap;
+
+use hyper::{Uri, http::uri::InvalidUri};
+use tenure_core::flow::{
+    Reason,
+    reason::Code,
+    spec::{Document, Text, fill, leading},
+};
+
+use super::{conversation::Names, secrets::Secrets};
+use crate::percent;
+
+/// The URL with its names filled in. A plain parameter may be a part of the URL itself, with all that belongs there, and so
+/// is whatever begins it. Anything else is nothing but text.
+pub(super) fn uri(document: &Document, url: &str, value: impl Fn(&str) -> Option<String>) -> Result<Uri, InvalidUri> {
+    let within = |name: &str| {
+        let is_part =
+            !matches!(name, "position" | "session") && matches!(document.params.get(name), Some(Text::Plain(_)));
+        value(name).map(|value| if is_part { value } else { percent::component(&value) })
+    };
+    let begun = leading(url).and_then(|(name, rest)| Some((value(name)?, rest)));
+    let (beginning, rest) = begun.unwrap_or((String::new(), url));
+    let (beginning, rest) = (beginning.split('#').next().unwrap_or_default(), fill(rest, within));
+    // Both may have a query.
+    let more = rest.strip_prefix('?').filter(|_| beginning.contains('?'));
+    encoded(&more.map_or_else(|| format!("{beginning}{rest}"), |more| format!("{beginning}&{more}"))).parse()
+}
+
+/// `host:port` of a URL.
+pub(super) fn address(uri: &Uri) -> Option<String> {
+    Some(format!("{}:{}", uri.host()?, uri.port_u16().unwrap_or(if is_secure(uri) { 443 } else { 80 })))
+}
+
+pub(super) fn is_secure(uri: &Uri) -> bool {
+    uri.scheme_str().is_some_and(|scheme| scheme.eq_ignore_ascii_case("wss"))
+}
+
+/// The headers with their names and secrets filled in.
+pub(super) fn headers(
+    written: &BTreeMap<String, Text>,
+    names: &Names,
+    secrets: &Secrets,
+) -> Result<Vec<(String, String)>, Reason> {
+    let header = |(name, value): (&String, &Text)| {
+        let value = match value {
+            Text::Plain(template) => fill(template, |name| names.value(name)),
+            Text::Literal { .. } | Text::Secret(_) => secrets.text(value),
+        };
+        match value.contains(['\r', '\n', '\0']) {
+            true => Err(Reason::new(Code::SourceFailed, format!("the header {name} would hold a line break"))),
+            false => Ok((name.clone(), value)),
+        }
+    };
+    written.iter().map(header).collect()
+}
+
+/// A URL for people, without its user and its query.
+pub(super) fn shown(url: &str) -> String {
+    let url = url.split(['?', '#']).next().unwrap_or_default().trim();
+    let Some((scheme, place)) = url.split_once("://") else { return url.to_owned() };
+    let (host, path) = place.split_at(place.find('/').unwrap_or(place.len()));
+    format!("{scheme}://{}{path}", host.rsplit_once('@').map_or(host, |(_, host)| host))
+}
+
+/// Writes what no URL may hold as what it stands for.
+fn encoded(url: &str) -> String {
+    percent::encoded(url.trim(), |byte| matches!(byte, b'!'..=b'~') && !b"\"<>\\^`{|}".contains(&byte))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_shown_of_a_url_holds_no_secret() {
+        assert_eq!(shown("wss://me:geheim@h:1/{key}/x?token=geheim"), "wss://h:1/{key}/x");
+        assert_eq!(shown("ws://h?token={key}"), "ws://h");
+    }
+
+    #[test]
+    fn what_no_url_may_hold_is_encoded() {
+        assert_eq!(encoded(" ws://h/a b?q=[\"ü\"]&n=1%202 "), "ws://h/a%20b?q=[%22%C3%BC%22]&n=1%202");
+    }
+}

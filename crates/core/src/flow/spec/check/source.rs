@@ -1,0 +1,159 @@
+//! What is wrong with a document's source.
+
+use super::{Complaints, check_pointer};
+use crate::flow::spec::{
+    Codec, Document, Hello, KEEPALIVE_MIN, Keepalive, Source, Span, Step, Talk, Text, WebSocket, leading, placeholders,
+};
+
+impl Document {
+    pub(super) fn check_source(&self, wrong: &mut Complaints) {
+        let Source { tcp, websocket, exec, readers: _ } = &self.source;
+        let given = usize::from(tcp.is_some()) + usize::from(websocket.is_some()) + usize::from(exec.is_some());
+        if given != 1 {
+            wrong.add("source", format!("give exactly one of tcp, websocket and exec; {given} were given"));
+        }
+        if let Some(tcp) = tcp {
+            if !is_host_port(&tcp.address) {
+                let scheme = tcp.address.split_once("://").map_or("", |_| "; leave out what comes before ://");
+                wrong.add("source.tcp.address", format!("{:?} is not host:port{scheme}", tcp.address));
+            }
+            for (name, given) in [("tls_ca", &tcp.tls_ca), ("tls_cert", &tcp.tls_cert), ("tls_key", &tcp.tls_key)] {
+                if given.is_some() && !tcp.tls {
+                    wrong.add(format!("source.tcp.{name}"), "has no effect without tls: true");
+                }
+            }
+            check_own_certificate("source.tcp", tcp.tls_cert.as_ref(), tcp.tls_key.as_ref(), wrong);
+            self.check_talk("source.tcp", wrong);
+            if tcp.keepalive.as_ref().is_some_and(|keepalive| keepalive.send.is_none()) {
+                wrong.add("source.tcp.keepalive", "has nothing to send; only a WebSocket has pings of its own");
+            }
+        }
+        if let Some(ws) = websocket {
+            self.check_url(&ws.url, wrong);
+            self.check_template("source.websocket.url", &ws.url, wrong);
+            check_own_certificate("source.websocket", ws.tls_cert.as_ref(), ws.tls_key.as_ref(), wrong);
+            self.check_talk("source.websocket", wrong);
+            self.check_headers(ws, wrong);
+        }
+        if let Some(exec) = exec {
+            if exec.name.is_empty() || !exec.name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_' || b == b'-') {
+                wrong.add("source.exec.name", format!("{:?} is not the name of an [exec.NAME] table", exec.name));
+            }
+            if given == 1 {
+                self.check_talk("source.exec", wrong);
+            }
+        }
+    }
+
+    /// A `{ text: }` or a secret that begins a URL is that beginning. A secret one is judged when it is dialed.
+    fn check_url(&self, url: &str, wrong: &mut Complaints) {
+        let (path, url) = match leading(url).and_then(|(name, _)| self.params.get_key_value(name)) {
+            Some((_, Text::Secret(_))) => return,
+            Some((name, Text::Literal { text })) => (format!("params.{name}"), text.as_str()),
+            Some((_, Text::Plain(_))) | None => ("source.websocket.url".to_owned(), url),
+        };
+        if !(url.starts_with("ws://") || url.starts_with("wss://")) {
+            wrong.add(&path, format!("{url:?} must start with ws:// or wss://"));
+        }
+        if !has_good_port(url) {
+            wrong.add(path, format!("{url:?} has a port that there cannot be"));
+        }
+    }
+
+    fn check_talk(&self, source: &str, wrong: &mut Complaints) {
+        let Talk { hello, keepalive, answers } = self.source.talk();
+        match hello {
+            Some(Hello::Text(text)) => self.check_template(&format!("{source}.hello"), text, wrong),
+            Some(Hello::Steps(steps)) => {
+                for (at, step) in steps.iter().enumerate() {
+                    let path = format!("{source}.hello.{at}");
+                    match step {
+                        Step::Send(text) => self.check_template(&path, text, wrong),
+                        Step::Expect(condition) => check_pointer(&path, &condition.at, wrong),
+                    }
+                }
+            }
+            None => {}
+        }
+        if let Some(Keepalive { every, send }) = keepalive {
+            self.check_template(&format!("{source}.keepalive.send"), send.as_deref().unwrap_or_default(), wrong);
+            if every.0 < KEEPALIVE_MIN {
+                let message = format!("{every} is too often; it must be at least {}", Span(KEEPALIVE_MIN));
+                wrong.add(format!("{source}.keepalive.every"), message);
+            }
+        }
+        for (at, answer) in answers.iter().enumerate() {
+            let path = format!("{source}.answers.{at}");
+            check_pointer(&path, &answer.to.at, wrong);
+            self.check_template(&path, answer.send.as_deref().unwrap_or_default(), wrong);
+            if matches!(self.codec, Codec::Lines(_)) {
+                wrong.add(&path, "needs records that are JSON: use the codec ndjson");
+            }
+        }
+    }
+
+    fn check_headers(&self, ws: &WebSocket, wrong: &mut Complaints) {
+        for (name, value) in &ws.headers {
+            let path = format!("source.websocket.headers.{name}");
+            let is_token = |b: u8| b.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&b);
+            if name.is_empty() || !name.bytes().all(is_token) {
+                wrong.add(&path, "is not the name of a header");
+            }
+            let lower = name.to_ascii_lowercase();
+            if matches!(&*lower, "host" | "connection" | "upgrade" | "content-length")
+                || lower.starts_with("sec-websocket-")
+            {
+                wrong.add(&path, "belongs to the WebSocket itself; a subprotocol is asked for by `subprotocol`");
+            }
+            if let Text::Plain(value) = value {
+                self.check_template(&path, value, wrong);
+                if value.contains(['\r', '\n', '\0']) {
+                    wrong.add(&path, "holds a line break");
+                }
+            }
+        }
+        if ws.subprotocol.as_ref().is_some_and(|name| !name.bytes().all(|b| b.is_ascii_graphic())) {
+            wrong.add("source.websocket.subprotocol", "is not the name of a subprotocol");
+        }
+    }
+
+    fn check_template(&self, path: &str, template: &str, wrong: &mut Complaints) {
+        for name in placeholders(template) {
+            let is_session = name == "session" && self.codec.position().is_some_and(|it| it.session().is_some());
+            if name != "position" && !is_session && !self.params.contains_key(name) {
+                let known: Vec<&str> = self.params.keys().map(String::as_str).collect();
+                wrong.add(
+                    path,
+                    format!("{{{name}}} is neither {{position}} nor a parameter; params has [{}]", known.join(", ")),
+                );
+            }
+        }
+    }
+}
+
+fn check_own_certificate(source: &str, certificate: Option<&String>, key: Option<&String>, wrong: &mut Complaints) {
+    if certificate.is_none() && key.is_some() {
+        wrong.add(format!("{source}.tls_key"), "has no effect without tls_cert");
+    }
+}
+
+/// An IPv6 address need not stand in brackets.
+fn is_host_port(address: &str) -> bool {
+    let is_host = |host: &str| {
+        let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
+        let is_v6 = bare.split('%').next().is_some_and(|address| {
+            address.matches(':').count() > 1 && address.bytes().all(|b| b.is_ascii_hexdigit() || b":.".contains(&b))
+        });
+        is_v6 || !host.is_empty() && !host.contains(|c: char| c.is_whitespace() || c == ':' || c == '/')
+    };
+    address.rsplit_once(':').is_some_and(|(host, port)| is_host(host) && port.parse::<u16>().is_ok_and(|p| p > 0))
+}
+
+/// True also for a URL without a port, and for one that is filled in later.
+fn has_good_port(url: &str) -> bool {
+    let place = url.split_once("://").map_or(url, |(_, rest)| rest);
+    let host = place.split(['/', '?', '#']).next().unwrap_or_default().trim_end();
+    let host = host.rsplit_once('@').map_or(host, |(_, host)| host);
+    let port = host.rsplit_once(']').map_or(host, |(_, rest)| rest).rsplit_once(':').map(|(_, port)| port);
+    port.is_none_or(|port| port.is_empty() || port.contains('}') || port.parse::<u16>().is_ok_and(|port| port > 0))
+}
