@@ -37,8 +37,8 @@ The project's chores.
   cargo xtask browser  the tests of the dashboard, in Chromium; a word such as `keyboard` chooses some
   cargo xtask catalog  2,000 rows of PostgreSQL on three nodes, through all that befalls a list; then the same
                        with the coordinator killed at each step. Prints each command and its answer
-  cargo xtask bench    the benchmarks: `copy`, feeds into PostgreSQL beside its own \\copy, `cold_start` of
-                       10,000 flows, `failover`, how long the feeds of a killed process have no
+  cargo xtask bench    the benchmarks: `copy`, feeds into PostgreSQL beside its own \\copy, `insert_many`, the same for
+                       MongoDB, `cold_start` of 10,000 flows, `failover`, how long the feeds of a killed process have no
                        reader, what an open `dashboard` costs, and a `catalog` of 100,000 rows;
                        `cargo xtask bench copy` runs one of them
   cargo xtask dist     what people install, in target/dist: a tarball, a Debian package, and an image where
@@ -54,7 +54,7 @@ The project's chores.
                        builds it from the history, and says where it is
   cargo xtask dynamodb DynamoDB Local, which the tests of `--test dynamodb` want: fetches it with npm,
                        and says where it is
-  cargo xtask mongodb  the same for MongoDB and `--test catalog_mongodb`, with micromamba or conda
+  cargo xtask mongodb  the same for MongoDB and the tests with `mongodb` in their names, with micromamba or conda
 
 Tests run beside each other, but for those that measure; TENURE_TEST_LANES says how many files at once, and their
 output is in target/tests while they are at work. To run one of them:
@@ -124,7 +124,7 @@ fn test(sizes: &[(&str, &str)]) -> Result<(), Failed> {
     run("documentation tests", "cargo", &["test", "--workspace", "--doc", "--locked"])?;
     let program = ("TENURE_CHAOS_PROGRAM", concat!(env!("CARGO_MANIFEST_DIR"), "/../target/debug/tenure"));
     let (measuring, others) = selection::test_files(&missing)?;
-    let local = servers.iter().filter_map(|(_, variable, found)| Some((*variable, found.as_deref()?)));
+    let local = servers.iter().map(|(_, variable, found)| (*variable, found.as_deref().unwrap_or_default()));
     let told = [(released::VARIABLE, released.as_str()), program].into_iter().chain(sizes.iter().copied()).chain(local);
     let told: Vec<(&str, &str)> = told.collect();
     lanes::run("tests that measure", measuring, 1, &told)?;
@@ -200,7 +200,7 @@ fn ci(long: bool) -> Result<(), Failed> {
     Ok(())
 }
 
-const BENCHMARKS: [&str; 5] = ["copy", "cold_start", "failover", "dashboard", "catalog"];
+const BENCHMARKS: [&str; 6] = ["copy", "insert_many", "cold_start", "failover", "dashboard", "catalog"];
 
 fn bench(only: Option<&str>) -> Result<(), Failed> {
     if let Some(only) = only.filter(|only| !BENCHMARKS.contains(only)) {
@@ -210,5 +210,9 @@ fn bench(only: Option<&str>) -> Result<(), Failed> {
     // One selection of packages for all, so that each finds the first one's libraries.
     let selected = ["bench", "--locked", "-p", "tenure", "-p", "tenure-connect", "--bench"];
     let chosen = BENCHMARKS.iter().filter(|name| only.is_none_or(|only| only == **name));
-    chosen.copied().try_for_each(|name| run(name, "cargo", &[&selected[..], &[name]].concat()))
+    chosen.copied().try_for_each(|name| {
+        let server = (name == "insert_many").then(mongodb::program).transpose()?;
+        let told: Vec<_> = server.iter().map(|program| (mongodb::VARIABLE, program.as_str())).collect();
+        steps::run_with(name, "cargo", &[&selected[..], &[name]].concat(), &told)
+    })
 }

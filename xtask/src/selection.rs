@@ -51,7 +51,8 @@ pub(crate) fn test_files(left_out: &[&str]) -> Result<(Vec<TestFile>, Vec<TestFi
     let processes = tests_of(PROCESSES)?.into_iter().map(|name| TestFile { name, harness: ONE_BY_ONE });
     let (measuring, mut others): (Vec<_>, Vec<_>) = processes.partition(|file| MEASURING.contains(&file.name.as_str()));
     // Last, because the longest are among the processes.
-    others.extend(parts.into_iter().map(|name| TestFile { name, harness: &[] }));
+    let harness: &[&str] = if left_out.contains(&"mongodb") { &["--skip", "mongodb::"] } else { &[] };
+    others.extend(parts.into_iter().map(|name| TestFile { name, harness }));
     others.retain(|file| !left_out.iter().any(|server| file.name.ends_with(server)));
     Ok((measuring, others))
 }

@@ -22,6 +22,7 @@ pub const LATER: &[(&str, Release)] = &[
     ("params.*.sealed", Release(0, 2, 0)),
     ("params.*.text", Release(0, 2, 0)),
     ("params.*.value", Release(0, 2, 0)),
+    ("sink.mongodb", Release(0, 2, 0)),
     ("sink.postgres.columns.*.param", Release(0, 2, 0)),
     ("sink.postgres.url.sealed", Release(0, 2, 0)),
     ("sink.postgres.url.value", Release(0, 2, 0)),

@@ -21,7 +21,7 @@ const ROWS: usize = 110;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_collection_gives_the_same_rows_and_a_new_document_runs() {
-    let server = MongoDb::start();
+    let server = MongoDb::start(&[]);
     let bed = &mut Bed::new(1, 0, &FeedPlan::new(ROWS + 1)).await;
     run_from_a_file(bed, ROWS).await;
     let from =

@@ -2,6 +2,7 @@
 
 use std::{
     fs,
+    io::{self, Read, Write},
     net::TcpStream,
     os::unix::process::CommandExt,
     process::{Child, Command, Stdio},
@@ -9,7 +10,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::{port::free_port, server::GUARD};
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::{port::free_port, processes::children, server::GUARD};
 
 /// Names the program.
 const VARIABLE: &str = "TENURE_MONGOD";
@@ -25,11 +28,36 @@ pub struct MongoDb {
 }
 
 impl MongoDb {
-    /// Starts one.
+    /// True if `cargo xtask test` has found no server, and has said that it leaves these tests out.
+    pub fn is_left_out() -> bool {
+        std::env::var_os(VARIABLE).is_some_and(|program| program.is_empty())
+    }
+
+    /// Starts a replica set of one member, and waits until it takes writes.
+    ///
+    /// # Panics
+    /// As [`MongoDb::start`].
+    pub fn replica_set() -> MongoDb {
+        MongoDb::start(&["--replSet", "rs0"]).initiated()
+    }
+
+    /// The same of a server that was started with `--replSet`.
+    ///
+    /// # Panics
+    /// As [`MongoDb::start`].
+    #[must_use]
+    pub fn initiated(self) -> MongoDb {
+        const IS_PRIMARY: &[u8] = b"isWritablePrimary\0\x01";
+        self.command("replSetInitiate").expect("mongod answers");
+        self.wait(|| self.command("hello").is_ok_and(|said| said.windows(IS_PRIMARY.len()).any(|it| it == IS_PRIMARY)));
+        self
+    }
+
+    /// Starts one with these further arguments; without any it is a standalone server. Its fail points can be set.
     ///
     /// # Panics
     /// If it is not installed, or does not come up; the message says what to do.
-    pub fn start() -> MongoDb {
+    pub fn start(arguments: &[&str]) -> MongoDb {
         let program = std::env::var_os(VARIABLE);
         let program = program
             .unwrap_or_else(|| panic!("{VARIABLE} names mongod; `cargo xtask mongodb` installs it and says where"));
@@ -38,14 +66,48 @@ impl MongoDb {
         command.env("END_WITH", "KILL").args(["-c", GUARD]).arg(dir.path()).arg(program);
         command.args(["--dbpath", ".", "--logpath", "log", "--nounixsocket", "--wiredTigerCacheSizeGB", "0.25"]);
         command.args(["--bind_ip", "127.0.0.1", "--port", &port.to_string()]);
+        command.args(["--setParameter", "enableTestCommands=1"]).args(arguments);
+        command.stdout(Stdio::null());
         let guard = command.current_dir(&dir).process_group(0).stdin(Stdio::piped()).spawn().expect("sh runs");
-        let (server, start) = (MongoDb { dir, port, guard }, Instant::now());
-        while TcpStream::connect(("127.0.0.1", port)).is_err() {
-            let log = || fs::read_to_string(server.dir.path().join("log")).unwrap_or_default();
+        let server = MongoDb { dir, port, guard };
+        server.wait(|| server.command("hello").is_ok());
+        server
+    }
+
+    fn wait(&self, is_up: impl Fn() -> bool) {
+        let start = Instant::now();
+        while !is_up() {
+            let log = || fs::read_to_string(self.dir.path().join("log")).unwrap_or_default();
             assert!(start.elapsed() < PATIENCE, "mongod did not come up. It said:\n{}", log());
             thread::sleep(Duration::from_millis(20));
         }
-        server
+    }
+
+    /// Sends `{ NAME: true, $db: "admin" }` as an `OP_MSG`: the driver would cost every user of this crate minutes.
+    fn command(&self, name: &str) -> io::Result<Vec<u8>> {
+        let sized = |bytes: Vec<u8>| [&(bytes.len() as u32 + 4).to_le_bytes()[..], &bytes].concat();
+        let document = sized(format!("\x08{name}\0\x01\x02$db\0\x06\0\0\0admin\0\0").into());
+        let head = [1_u32, 0, 2013, 0].map(u32::to_le_bytes).concat();
+        let mut stream = TcpStream::connect(("127.0.0.1", self.port))?;
+        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.write_all(&sized([head, vec![0], document].concat()))?;
+        let mut length = [0; 4];
+        stream.read_exact(&mut length)?;
+        let mut answer = vec![0; u32::from_le_bytes(length) as usize - 4];
+        stream.read_exact(&mut answer).map(|()| answer)
+    }
+
+    /// Sends the server a signal.
+    ///
+    /// # Panics
+    /// If it is gone.
+    pub fn signal(&self, signal: Signal) {
+        kill_process(children(Pid::from_child(&self.guard))[0], signal).expect("mongod is there");
+    }
+
+    /// Its port on loopback.
+    pub fn port(&self) -> u16 {
+        self.port
     }
 
     /// Where it answers.

@@ -51,10 +51,7 @@ impl RowReader for RowSources {
             #[cfg(feature = "mongodb")]
             RowSource::MongoDb(from) => Box::pin(mongodb::read(from)),
             #[cfg(not(feature = "mongodb"))]
-            RowSource::MongoDb(_) => Box::pin(std::future::ready(Err(
-                "this program was built without MongoDB; install a package, or build it with `--features mongodb`"
-                    .to_owned(),
-            ))),
+            RowSource::MongoDb(_) => Box::pin(std::future::ready(Err(crate::sink::without_mongodb().detail))),
             RowSource::Http(from) => Box::pin(http::read(from, &self.http)),
             RowSource::File(from) => Box::pin(file::read(from)),
             RowSource::Exec(from) => Box::pin(async {

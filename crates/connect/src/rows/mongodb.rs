@@ -8,29 +8,24 @@ use mongodb::{
     Client,
     bson::{Bson, Document, doc},
     error::Error,
-    options::ClientOptions,
 };
 use serde_json::Value;
 use tenure_core::catalog::MongoDbRows;
 
 use super::{RowList, resolved};
+use crate::sink::mongodb::{parse_url, spoken};
 
 /// The driver's own 30 s are half of what a read may take.
 const FIND_SERVER_WITHIN: Duration = Duration::from_secs(10);
 
 pub(super) async fn read(from: &MongoDbRows) -> Result<RowList, String> {
-    // The driver's complaints quote parts of the string, which may be parts of its password.
-    let unusable = |_| {
-        "the url is not mongodb://USER:PASSWORD@HOST/DATABASE with known options and an encoded password, or its \
-         mongodb+srv name is not found"
-    };
-    let mut options = ClientOptions::parse(resolved(&from.url).await?).await.map_err(unusable)?;
+    let mut options = parse_url(&resolved(&from.url).await?).await.map_err(|reason| reason.detail)?;
     options.server_selection_timeout.get_or_insert(FIND_SERVER_WITHIN);
     options.app_name.get_or_insert_with(|| "tenure catalog".to_owned());
     let of_url = options.default_database.clone();
     let named = from.collection.split_once('.').or(of_url.as_deref().map(|database| (database, &*from.collection)));
     let (database, name) = named.ok_or("the url names no database; write `collection: DATABASE.COLLECTION`")?;
-    let failed = |error: Error| format!("mongodb {database}.{name}: {}", error.kind);
+    let failed = |error: Error| format!("mongodb {database}.{name}: {}", spoken(&error));
     let database = Client::with_options(options).map_err(failed)?.database(database);
 
     let mut found = database.collection::<Document>(name).find(doc! {}).await.map_err(failed)?;

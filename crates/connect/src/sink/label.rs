@@ -21,6 +21,7 @@ impl fmt::Display for SinkLabel<'_> {
         match self.0 {
             Sink::Stdout(_) => f.write_str("standard output"),
             Sink::Sqlite(sqlite) => write!(f, "sqlite {} table {}", sqlite.path, sqlite.table),
+            Sink::MongoDb(sink) => write!(f, "mongodb collection {} (url: {})", sink.collection, sink.url.origin()),
             Sink::Postgres(postgres) => {
                 let from = postgres.url.origin();
                 write!(f, "postgres table {} (url: {from})", postgres.table)

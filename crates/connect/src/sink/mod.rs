@@ -6,6 +6,8 @@ pub mod committer_task;
 pub mod registry;
 pub(crate) mod blocking;
 pub mod label;
+#[cfg(feature = "mongodb")]
+pub mod mongodb;
 pub mod postgres;
 pub(crate) mod refusals;
 pub mod sqlite;
@@ -16,7 +18,11 @@ use std::{collections::BTreeMap, fmt};
 
 use futures_util::future::BoxFuture;
 use tenure_core::{
-    flow::{Reason, Spec, spec::Codec},
+    flow::{
+        Reason, Spec,
+        reason::Code,
+        spec::{Codec, Database, Secret},
+    },
     grant::{Grant, Permit},
     id::FlowId,
     moment::Dice,
@@ -37,6 +43,19 @@ pub fn about(spec: &Spec) -> Box<str> {
         _ => "",
     };
     format!("{table} {each}{session}{pointer}").trim_end().into()
+}
+
+/// The database that a connection string leads to, by its scheme. One that cannot be read counts as PostgreSQL's, and
+/// says what is wrong when it is opened.
+pub fn database_at(url: Secret) -> Database {
+    let is_mongodb = crate::secret::resolve(&url).is_ok_and(|url| url.starts_with("mongodb"));
+    if is_mongodb { Database::MongoDb(url) } else { Database::Postgres(url) }
+}
+
+/// What a program says of MongoDB that was built without its driver.
+pub fn without_mongodb() -> Reason {
+    let detail = "this program was built without MongoDB; install a package, or build it with `--features mongodb`";
+    Reason::new(Code::SinkRefuses, detail)
 }
 
 /// Dice for a hub's nonces. Without the system's dice nothing here would start.

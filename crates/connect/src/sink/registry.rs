@@ -20,6 +20,8 @@ use tenure_core::{
 };
 use tokio::runtime::Handle;
 
+#[cfg(feature = "mongodb")]
+use super::mongodb::MongoDbHub;
 use super::{
     FlowSink, Hub, about, blocking::Opening, label::SinkLabel, postgres::PostgresHub, refusals::Refusals,
     sqlite::SqliteHub, stdout::StdoutHub,
@@ -52,6 +54,8 @@ struct Registry {
 struct Open {
     sqlite: HashMap<PathBuf, Weak<SqliteHub>>,
     postgres: HashMap<String, Weak<PostgresHub>>,
+    #[cfg(feature = "mongodb")]
+    mongodb: HashMap<String, Weak<MongoDbHub>>,
     stdout: Weak<StdoutHub>,
     /// As the specs spell them, and where that led when last somebody opened one.
     spelled: HashMap<Database, Weak<dyn Hub>>,
@@ -108,6 +112,15 @@ impl Registry {
         Ok(hub)
     }
 
+    #[cfg(feature = "mongodb")]
+    fn mongodb(&self, secret: &tenure_core::flow::spec::Secret) -> Result<Arc<MongoDbHub>, Reason> {
+        let url = crate::secret::resolve(secret)?;
+        let start = || Ok(MongoDbHub::start(&url, &self.application_name, Arc::clone(&self.world)));
+        let hub = self.shared(|open| &mut open.mongodb, &url, start)?;
+        self.remember(Database::MongoDb(secret.clone()), &hub);
+        Ok(hub)
+    }
+
     /// The hub of that address, started if nobody holds it. Addresses without a hub are forgotten.
     fn shared<A: Clone + Eq + Hash, H>(
         &self,
@@ -155,6 +168,13 @@ impl Registry {
             Sink::Sqlite(sqlite) => {
                 Arc::new(self.sqlite(&sqlite.path)?.door(sqlite, about(spec), self.refusals.clone()))
             }
+            #[cfg(feature = "mongodb")]
+            Sink::MongoDb(sink) => {
+                let hub = self.mongodb(&sink.url).map_err(|reason| SinkLabel(&spec.sink).blamed(&reason))?;
+                hub.door(sink, about(spec), self.refusals.clone())
+            }
+            #[cfg(not(feature = "mongodb"))]
+            Sink::MongoDb(_) => return Err(super::without_mongodb()),
             Sink::Stdout(_) => Arc::new(self.stdout().door()),
             Sink::Postgres(postgres) => {
                 let hub = self.postgres(postgres).map_err(|reason| SinkLabel(&spec.sink).blamed(&reason))?;
@@ -167,6 +187,10 @@ impl Registry {
         let _within = self.runtime.enter();
         Ok(match sink {
             Sink::Sqlite(sqlite) => self.sqlite(&sqlite.path)?,
+            #[cfg(feature = "mongodb")]
+            Sink::MongoDb(it) => self.mongodb(&it.url).map_err(|reason| SinkLabel(sink).blamed(&reason))?,
+            #[cfg(not(feature = "mongodb"))]
+            Sink::MongoDb(_) => return Err(super::without_mongodb()),
             Sink::Stdout(_) => self.stdout(),
             Sink::Postgres(postgres) => self.postgres(postgres).map_err(|reason| SinkLabel(sink).blamed(&reason))?,
         })

@@ -19,6 +19,13 @@ pub(super) fn timestamp(text: &str, zoned: bool) -> Option<i64> {
     Some(days * DAY_MICROS + time - if zoned { offset } else { 0 })
 }
 
+/// Milliseconds since 1970, or none if it is no time or an endless one. Without an offset it is UTC.
+#[cfg(feature = "mongodb")]
+pub(super) fn unix_millis(text: &str) -> Option<i64> {
+    let micros = timestamp(text, true).filter(|micros| ![i64::MIN, i64::MAX].contains(micros))?;
+    Some((micros + EPOCH_DAYS * DAY_MICROS).div_euclid(1000))
+}
+
 /// The words for before and after all time.
 fn endless<T>(text: &str, before: T, after: T) -> Option<T> {
     let is = |word: &str| text.eq_ignore_ascii_case(word);

@@ -15,6 +15,8 @@ use crate::{
 /// An empty database of each kind; a failure shows in which one it was.
 fn each() -> impl Iterator<Item = Box<dyn Database>> {
     let all: [Box<dyn Database>; 2] = [Box::new(Db::new()), Box::new(File::new())];
+    #[cfg(feature = "mongodb")]
+    let all = all.into_iter().chain(crate::mongodb::unless_left_out());
     all.into_iter().inspect(|database| println!("in {}", database.sink(json!({}))))
 }
 
@@ -104,9 +106,10 @@ async fn a_fence_is_raised_anew_where_somebody_removed_the_tables() {
         let sinks = sinks("a/1");
         let (sink, g) = (database.door(&sinks, "f"), grant("f", 1, 1));
         sink.claim(&g).await.unwrap();
-        database.run("DROP TABLE t; DROP TABLE tenure_flow_fence");
         let stopped = grant("f", 2, 2);
-        assert!(matches!(sink.fence(&stopped).await, Err(ClaimError::Failed(_))), "told once");
+        if database.drop_tables() {
+            assert!(matches!(sink.fence(&stopped).await, Err(ClaimError::Failed(_))), "told once");
+        }
         assert_eq!(sink.fence(&stopped).await, Ok(()));
         assert_eq!(database.tables(), ["tenure_flow_fence", "tenure_rejected"]);
         assert_eq!(token_in(&*database, &sinks).await, Some(Token::first(1, 2)));
@@ -120,7 +123,7 @@ async fn a_table_that_does_not_fit_keeps_no_flow_from_being_fenced_off() {
         let (old, g1, g2) = (database.door(&sinks, "f"), grant("f", 1, 1), grant("f", 2, 2));
         old.claim(&g1).await.unwrap();
         assert_eq!(write(&old, &g1, 1, rows(0..1)).await, settled(1, 0));
-        let changed = open(&sinks, &spec("f", database.sink(json!({"missing": "/n"}))));
+        let changed = open(&sinks, &spec("f", database.unfit()));
         let Err(ClaimError::Failed(reason)) = changed.claim(&g2).await else { panic!() };
         assert_eq!(reason.code, Code::SinkRefuses);
         assert_eq!(token_in(&*database, &sinks).await, Some(Token::first(1, 1)), "a claim that fails raises nothing");
@@ -135,8 +138,7 @@ async fn a_position_counts_for_the_rows_that_it_is_about_and_for_no_others() {
     for database in each() {
         let sinks = sinks("a/1");
         let door = |table: &str, codec: Value| {
-            let mut sink = database.sink(json!({"n": {"at": "/n", "type": "bigint"}}));
-            sink.as_object_mut().unwrap().values_mut().for_each(|options| options["table"] = json!(table));
+            let sink = database.other_table(table, json!({"n": {"at": "/n", "type": "bigint"}}));
             open(&sinks, &support::spec(&document("f", sink, codec).to_string()))
         };
         let by = |pointer: &str| json!({"ndjson": {"position": pointer}});
@@ -153,7 +155,7 @@ async fn a_position_counts_for_the_rows_that_it_is_about_and_for_no_others() {
         assert_eq!(claim(&door("u", ordered), 5).await, claimed(2, Some("7")));
         assert_eq!(claim(&door("u", by("/time")), 6).await, claimed(2, None), "7 is no time");
         // Two of these claims began anew, and whoever watches the fence rows is told so.
-        database.run("INSERT INTO t (n) SELECT origin FROM tenure_flow_fence");
+        database.store_origin();
         assert_eq!(database.numbers(), [0, 2]);
     }
 }

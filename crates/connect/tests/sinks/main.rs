@@ -3,6 +3,8 @@
 mod ambiguous;
 mod fence;
 mod house;
+#[cfg(feature = "mongodb")]
+mod mongodb;
 mod postgres;
 mod proxy;
 mod sqlite;

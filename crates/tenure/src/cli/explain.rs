@@ -155,7 +155,7 @@ fn replay_because(spec: &Spec, promise: Promise) -> String {
 
 fn fencing_because(spec: &Spec) -> &'static str {
     match spec.sink {
-        Sink::Postgres(_) | Sink::Sqlite(_) => {
+        Sink::Postgres(_) | Sink::Sqlite(_) | Sink::MongoDb(_) => {
             "every transaction checks and advances this flow's row in tenure_flow_fence, and a new holder raises it before it reads"
         }
         Sink::Stdout(_) => "standard output cannot refuse a writer",
@@ -226,6 +226,11 @@ fn notes(spec: &Spec, promise: Promise) -> Vec<String> {
             notes.push("a holder frozen inside a transaction is ended by the next one's claim, within half a second".to_owned());
             notes.push("`sslmode` in the connection string means what it means to psql: `verify-full` checks whose server it is; `require`, or none, does so only if `sslrootcert` is given".to_owned());
         }
+        Sink::MongoDb(_) => notes.extend([
+            "it needs transactions: a replica set (one member is enough) or a sharded cluster",
+            "a holder frozen inside a transaction is ended by the next one's claim within two seconds if all nodes use one user, else by the server after a minute",
+            "a record whose `_id` or unique key is there already is set aside, and updates nothing; a hundred in a row stop the flow",
+        ].map(str::to_owned)),
         Sink::Stdout(_) => notes.push("the records go to the standard output of whichever node has the flow".to_owned()),
     }
     if spec.source.exec.is_some() {

@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// What people read who run a fleet, from the root of the sources.
-const PAGES: [&str; 10] = [
+const PAGES: &[&str] = &[
     "README.md",
     "docs/operating.md",
     "docs/flows.md",
@@ -23,6 +23,7 @@ const PAGES: [&str; 10] = [
     "docs/stores.md",
     "docs/postgres.md",
     "docs/sqlite.md",
+    "docs/mongodb.md",
     "docs/verify.md",
 ];
 
@@ -77,7 +78,7 @@ fn every_command_in_a_sentence_is_there() {
 
 #[test]
 fn every_example_of_a_flow_is_one() {
-    let all = examples("docs/flows.md", "yaml");
+    let all = [examples("docs/flows.md", "yaml"), examples("docs/mongodb.md", "yaml")].concat();
     assert!(all.len() >= 3);
     for example in all {
         let read = Gathered::from_text("docs/flows.md", &example);

@@ -8,6 +8,7 @@ mod watch;
 use std::{collections::BTreeMap, time::Duration};
 
 use clap::{ArgGroup, Args};
+use tenure_connect::sink::database_at;
 use tenure_core::flow::spec::{Database, Secret, Span};
 use tokio::time::sleep;
 
@@ -64,10 +65,10 @@ pub(super) struct Verify {
     /// An SQLite file.
     #[arg(long, value_name = "PATH", help_heading = "Which sinks")]
     sqlite: Option<String>,
-    /// A PostgreSQL database: the variable that holds its connection string.
+    /// A PostgreSQL or MongoDB database: the variable that holds its connection string.
     #[arg(long, value_name = "VARIABLE", help_heading = "Which sinks")]
     url_env: Option<String>,
-    /// A PostgreSQL database: the file that holds its connection string.
+    /// A PostgreSQL or MongoDB database: the file that holds its connection string.
     #[arg(long, value_name = "PATH", help_heading = "Which sinks")]
     url_file: Option<String>,
     /// Only this table; without documents, the table whose rows are looked at.
@@ -129,8 +130,8 @@ impl Verify {
         let claims = Claims { sequence: self.sequence.clone(), per: self.per.clone(), table: self.table.clone() };
         let bare = [
             self.sqlite.clone().map(Database::Sqlite),
-            self.url_env.clone().map(|name| Database::Postgres(Secret::Env(name))),
-            self.url_file.clone().map(|path| Database::Postgres(Secret::File(path))),
+            self.url_env.clone().map(|name| database_at(Secret::Env(name))),
+            self.url_file.clone().map(|path| database_at(Secret::File(path))),
         ];
         if let Some(database) = bare.into_iter().flatten().next() {
             if self.table.is_none() && (self.sequence.is_some() || self.per.is_some()) {
@@ -242,11 +243,15 @@ fn in_short<'f>(findings: impl IntoIterator<Item = &'f Finding>) -> String {
 
 /// A sink by its reference: nothing is opened only to print a script.
 fn about(database: &Database) -> String {
-    match database {
-        Database::Sqlite(path) => format!("sqlite {path}"),
-        Database::Postgres(Secret::Env(name)) => format!("postgres (url: variable {name})"),
-        Database::Postgres(Secret::File(path)) => format!("postgres (url: file {path})"),
-        Database::Postgres(Secret::Value(_) | Secret::Sealed(_)) => "postgres (url: in the document)".to_owned(),
+    let (kind, url) = match database {
+        Database::Sqlite(path) => return format!("sqlite {path}"),
+        Database::Postgres(url) => ("postgres", url),
+        Database::MongoDb(url) => ("mongodb", url),
+    };
+    match url {
+        Secret::Env(name) => format!("{kind} (url: variable {name})"),
+        Secret::File(path) => format!("{kind} (url: file {path})"),
+        Secret::Value(_) | Secret::Sealed(_) => format!("{kind} (url: in the document)"),
     }
 }
 

@@ -7,7 +7,7 @@ use tenure_connect::sink::about;
 use tenure_core::flow::{
     Spec,
     promise::{Replay, promise},
-    spec::{Column, Database, PositionOrder, Text},
+    spec::{Column, Database, PositionOrder, Sink, Text},
 };
 
 /// One sink to check.
@@ -169,6 +169,10 @@ fn pointer_of<'s>(spec: &'s Spec, column: &str) -> Option<&'s str> {
 /// The column that holds the position. Where numbering begins anew, none does.
 fn position_column(spec: &Spec) -> Option<&str> {
     let at = spec.codec.position().filter(|position| position.session().is_none())?.pointer();
+    if matches!(&spec.sink, Sink::MongoDb(sink) if sink.fields.is_empty()) {
+        // The record is the document, so each of its members is a field.
+        return at.strip_prefix('/').filter(|name| !name.is_empty() && !name.contains(['/', '~', '.', '$']));
+    }
     spec.sink.table()?.columns.iter().find(|(_, column)| column.pointer() == Some(at)).map(|(name, _)| name.as_str())
 }
 

@@ -20,7 +20,7 @@ impl Document {
         let promise = promise(&self);
         let on_lease_loss = match (self.supervision.on_lease_loss, promise.fencing) {
             (Some(OnLeaseLoss::RideThrough), Fencing::LeaseOnly) => {
-                wrong.add("supervision.on_lease_loss", "ride_through needs a sink that enforces the fence (postgres or sqlite); this sink is protected by the lease alone, so use stop");
+                wrong.add("supervision.on_lease_loss", "ride_through needs a sink that enforces the fence (a database); this sink is protected by the lease alone, so use stop");
                 OnLeaseLoss::Stop
             }
             (Some(chosen), _) => chosen,

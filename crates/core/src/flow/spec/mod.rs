@@ -20,7 +20,10 @@ use crate::id::FlowId;
 
 pub use codec::{Codec, Lines, Ndjson, OrderedPosition, Position, PositionOrder, around};
 pub use secret::{HIDDEN, HasSecrets, Sealed, Secret};
-pub use sink::{Column, Database, OnConflict, ParamColumn, Postgres, Sink, Sqlite, Stdout, Table, TypedColumn};
+pub use sink::{
+    Column, Database, FieldType, MongoDbSink, OnConflict, ParamColumn, Postgres, Sink, Sqlite, Stdout, Table,
+    TypedColumn,
+};
 pub use source::{Exec, Readers, Source, Tcp, WebSocket};
 pub use span::Span;
 pub use talk::{AnswerRule, Condition, Hello, Keepalive, Step, Talk, Text};

@@ -101,6 +101,7 @@ impl HasSecrets for Sink {
     fn change_secrets(&mut self, change: &mut dyn FnMut(&mut Secret)) {
         match self {
             Sink::Postgres(sink) => change(&mut sink.url),
+            Sink::MongoDb(sink) => change(&mut sink.url),
             Sink::Sqlite(_) | Sink::Stdout(_) => (),
         }
     }

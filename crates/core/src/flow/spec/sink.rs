@@ -16,6 +16,9 @@ pub enum Sink {
     Sqlite(Sqlite),
     /// Standard output of the node's process; keeps no position.
     Stdout(Stdout),
+    /// A collection of MongoDB.
+    #[serde(rename = "mongodb")]
+    MongoDb(MongoDbSink),
 }
 
 /// A PostgreSQL sink.
@@ -56,6 +59,49 @@ pub struct Sqlite {
     pub empty_as_null: bool,
 }
 
+/// A MongoDB sink.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct MongoDbSink {
+    /// The connection string, which is a secret. It names the database.
+    pub url: Secret,
+    /// The collection; created if missing.
+    pub collection: String,
+    /// Field name -> where its value is. Without it the record is the document. A `type` is `string`, `long`, `double`,
+    /// `decimal` or `date`.
+    #[serde(default, skip_serializing_if = "IndexMap::is_empty")]
+    pub fields: IndexMap<String, Column>,
+}
+
+/// What a field of MongoDB can be told to hold.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum FieldType {
+    /// Text.
+    String,
+    /// A whole number of 64 bits.
+    Long,
+    /// A floating-point number.
+    Double,
+    /// A number of up to 34 digits.
+    Decimal,
+    /// A time, to the millisecond.
+    Date,
+}
+
+impl FieldType {
+    /// The type of that name, in MongoDB's words or in those of a document that was written for PostgreSQL.
+    pub fn named(name: &str) -> Option<FieldType> {
+        Some(match name.to_ascii_lowercase().as_str() {
+            "string" | "text" => FieldType::String,
+            "long" | "bigint" => FieldType::Long,
+            "double" | "double precision" => FieldType::Double,
+            "decimal" | "numeric" => FieldType::Decimal,
+            "date" | "timestamptz" => FieldType::Date,
+            _ => return None,
+        })
+    }
+}
+
 /// Which database, as documents spell it: a secret counts by its reference, since what it holds is known to the nodes
 /// alone.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -64,9 +110,11 @@ pub enum Database {
     Sqlite(String),
     /// A PostgreSQL database, by its connection string.
     Postgres(Secret),
+    /// A database of MongoDB, by its connection string.
+    MongoDb(Secret),
 }
 
-/// A table that records go into.
+/// A table, or a collection, that records go into.
 #[derive(Clone, Copy, Debug)]
 pub struct Table<'s> {
     /// `name`, or `schema.name`.
@@ -82,6 +130,7 @@ impl Sink {
             Sink::Postgres(_) => "postgres",
             Sink::Sqlite(_) => "sqlite",
             Sink::Stdout(_) => "stdout",
+            Sink::MongoDb(_) => "mongodb",
         }
     }
 
@@ -90,6 +139,7 @@ impl Sink {
         match self {
             Sink::Postgres(sink) => Some(Database::Postgres(sink.url.clone())),
             Sink::Sqlite(sink) => Some(Database::Sqlite(sink.path.clone())),
+            Sink::MongoDb(sink) => Some(Database::MongoDb(sink.url.clone())),
             Sink::Stdout(_) => None,
         }
     }
@@ -100,6 +150,7 @@ impl Sink {
             Sink::Postgres(Postgres { table, columns, .. }) | Sink::Sqlite(Sqlite { table, columns, .. }) => {
                 Some(Table { name: table, columns })
             }
+            Sink::MongoDb(sink) => Some(Table { name: &sink.collection, columns: &sink.fields }),
             Sink::Stdout(_) => None,
         }
     }

@@ -65,7 +65,7 @@ pub(super) async fn script(how: &Verify, format: Format, targets: &[CheckedSink]
         if how.install_audit { databases::install(database) } else { databases::remove(database) }
     };
     for CheckedSink { database, .. } in targets {
-        let script = of(database);
+        let script = of(database)?;
         if !how.apply {
             match format {
                 Format::Table => show::line(format!("-- {}\n{}", about(database), script.trim_end()))?,

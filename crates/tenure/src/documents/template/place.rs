@@ -31,9 +31,9 @@ impl Place {
             | ["source", _, "keepalive", "every"]
             | ["source", _, "hello", _, "expect", ..]
             | ["source", _, "answers", _, "to", ..]
-            | ["sink", _, "table" | "on_conflict" | "empty_as_null"]
-            | ["sink", _, "columns", _]
-            | ["sink", _, "columns", _, "at"] => Ok(Place::Plain),
+            | ["sink", _, "table" | "collection" | "on_conflict" | "empty_as_null"]
+            | ["sink", _, "columns" | "fields", _]
+            | ["sink", _, "columns" | "fields", _, "at"] => Ok(Place::Plain),
             ["source", _, "hello" | "keepalive" | "answers" | "url" | "headers", ..] => Err(
                 "what is sent takes no column itself; write `params: { name: \"${column}\" }`, and {name} here, where \
                  it is escaped",
@@ -58,19 +58,49 @@ pub(super) fn sample(path: &[&str]) -> &'static str {
 /// A connection string can name files and sockets of the node. One that a row has a part in names a host, and only the
 /// options that stand in the template (`is_whole`: all of it is the row's).
 pub(super) fn check_connection(url: &str, is_whole: bool) -> Result<(), &'static str> {
-    let rest = url.strip_prefix("postgres://").or_else(|| url.strip_prefix("postgresql://"));
-    let rest = rest.ok_or("with a column in it, it has to start with postgres://")?;
+    let (allowed, refusal, rest): (&[&str], _, _) = match url.split_once("://") {
+        Some(("postgres" | "postgresql", rest)) => {
+            (&["sslmode"], "a row's connection string may have no option but sslmode", rest)
+        }
+        Some(("mongodb" | "mongodb+srv", rest)) if !rest.contains(char::is_whitespace) => (
+            &["appName", "authSource", "directConnection", "replicaSet", "retryWrites", "ssl", "tls", "w"],
+            "a row's connection string may have no options but appName, authSource, directConnection, replicaSet, \
+             retryWrites, tls and w",
+            rest,
+        ),
+        _ => return Err("with a column in it, it has to start with postgres:// or mongodb://"),
+    };
     let (place, options) = rest.split_once('?').unwrap_or((rest, ""));
     let hosts = place.rsplit('@').next().and_then(|rest| rest.split('/').next()).unwrap_or_default();
-    let is_host = |host: &str| host.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '[') && !host.contains('%');
+    let is_host = |host: &str| {
+        host.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '[')
+            && !host.contains('%')
+            && !host.ends_with(".sock")
+    };
     let has_one_reading = place.split_once('/').is_none_or(|(_, database)| !database.contains('@'));
     if !hosts.split(',').all(is_host) || !has_one_reading {
         return Err("it has to name a host");
     }
-    let mode = options.strip_prefix("sslmode=");
-    let is_mode = mode.is_some_and(|mode| mode.bytes().all(|b| b.is_ascii_lowercase() || b == b'-'));
-    if is_whole && !options.is_empty() && !is_mode {
-        return Err("a row's connection string may have no option but sslmode");
+    let is_word = |value: &str| value.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_".contains(&b));
+    let is_allowed =
+        |option: &str| option.split_once('=').is_some_and(|(name, value)| allowed.contains(&name) && is_word(value));
+    if is_whole && !options.is_empty() && !options.split('&').all(is_allowed) {
+        return Err(refusal);
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rows_mongodb_names_no_file_socket_or_identity_of_the_node() {
+        assert_eq!(check_connection("mongodb+srv://me:pw@h.example/db?retryWrites=true&w=majority", true), Ok(()));
+        for rest in
+            ["h/db?tlsCAFile=ca", "h/db?w=1&authMechanism=MONGODB-X509", "%2Fa.sock/db", "a.sock/db", "h/db host=x"]
+        {
+            assert!(check_connection(&format!("mongodb://{rest}"), true).is_err(), "{rest}");
+        }
+    }
 }

@@ -1,5 +1,7 @@
 //! The thin shell: asks a sink for facts, and changes nothing but what the audit trail needs.
 
+#[cfg(feature = "mongodb")]
+mod mongodb;
 mod postgres;
 mod questions;
 mod sqlite;
@@ -54,6 +56,9 @@ pub enum OpenSink {
     Sqlite(sqlite::File),
     /// A connection to a server.
     Postgres(Box<postgres::OpenServer>),
+    /// A client of a replica set.
+    #[cfg(feature = "mongodb")]
+    MongoDb(mongodb::OpenMongoDb),
 }
 
 impl OpenSink {
@@ -65,6 +70,10 @@ impl OpenSink {
         Ok(match database {
             Database::Sqlite(path) => OpenSink::Sqlite(sqlite::File::open(path, limit)?),
             Database::Postgres(url) => OpenSink::Postgres(Box::new(postgres::OpenServer::open(url, limit).await?)),
+            #[cfg(feature = "mongodb")]
+            Database::MongoDb(url) => OpenSink::MongoDb(mongodb::OpenMongoDb::open(url, limit).await?),
+            #[cfg(not(feature = "mongodb"))]
+            Database::MongoDb(_) => return Err(tenure_connect::sink::without_mongodb().into()),
         })
     }
 
@@ -73,6 +82,8 @@ impl OpenSink {
         match self {
             OpenSink::Sqlite(file) => file.name(),
             OpenSink::Postgres(server) => server.name(),
+            #[cfg(feature = "mongodb")]
+            OpenSink::MongoDb(database) => database.name(),
         }
     }
 
@@ -84,6 +95,8 @@ impl OpenSink {
         match self {
             OpenSink::Sqlite(file) => file.moment(target),
             OpenSink::Postgres(server) => server.moment(target).await,
+            #[cfg(feature = "mongodb")]
+            OpenSink::MongoDb(database) => Box::pin(database.moment(target)).await,
         }
     }
 
@@ -97,6 +110,8 @@ impl OpenSink {
             let there = match self {
                 OpenSink::Sqlite(file) => file.has(name),
                 OpenSink::Postgres(server) => server.has(name).await,
+                #[cfg(feature = "mongodb")]
+                OpenSink::MongoDb(database) => database.has(name).await,
             }?;
             if !there {
                 return Err(Trouble::Missing(format!("{} has no table {name}; look at `--table`", self.name())));
@@ -113,6 +128,8 @@ impl OpenSink {
         match self {
             OpenSink::Sqlite(file) => file.fences(),
             OpenSink::Postgres(server) => server.fences().await,
+            #[cfg(feature = "mongodb")]
+            OpenSink::MongoDb(database) => Box::pin(database.fences()).await,
         }
     }
 
@@ -125,6 +142,8 @@ impl OpenSink {
         match self {
             OpenSink::Sqlite(file) => file.audit(),
             OpenSink::Postgres(server) => server.audit(target).await,
+            #[cfg(feature = "mongodb")]
+            OpenSink::MongoDb(_) => Err(no_triggers()),
         }
     }
 }
@@ -137,7 +156,12 @@ pub async fn run(database: &Database, script: &str) -> Result<(), Trouble> {
     match database {
         Database::Sqlite(path) => sqlite::run(path, script),
         Database::Postgres(url) => postgres::run(url, script).await,
+        Database::MongoDb(_) => Err(no_triggers()),
     }
+}
+
+fn no_triggers() -> Trouble {
+    Trouble::Refused("an audit trail needs triggers, and MongoDB has none; `--watch` follows its fences".to_owned())
 }
 
 fn no_trail(name: &str) -> Trouble {

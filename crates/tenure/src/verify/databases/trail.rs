@@ -2,25 +2,33 @@
 
 use tenure_core::flow::spec::Database;
 
-use super::questions::STATE;
+use super::{Trouble, no_triggers, questions::STATE};
 
 /// The script that begins a trail, or begins it anew. It takes the fence table for itself for a
 /// moment, so that no change is missed between the rows it notes and the first that it traces.
-pub fn install(database: &Database) -> String {
-    match database {
+///
+/// # Errors
+/// The database has no triggers.
+pub fn install(database: &Database) -> Result<String, Trouble> {
+    Ok(match database {
         Database::Sqlite(_) => sqlite_install(),
         Database::Postgres(_) => postgres_install(),
-    }
+        Database::MongoDb(_) => return Err(no_triggers()),
+    })
 }
 
 /// The script that removes the trail and everything about it.
-pub fn remove(database: &Database) -> String {
-    match database {
+///
+/// # Errors
+/// The database has no triggers.
+pub fn remove(database: &Database) -> Result<String, Trouble> {
+    Ok(match database {
         Database::Sqlite(_) => format!("BEGIN IMMEDIATE;\n{SQLITE_DROP}COMMIT;\n"),
         Database::Postgres(_) => format!(
             "BEGIN;\nSET LOCAL lock_timeout = '2s'; SET LOCAL statement_timeout = '60s';\n{POSTGRES_DROP}COMMIT;\n"
         ),
-    }
+        Database::MongoDb(_) => return Err(no_triggers()),
+    })
 }
 
 const POSTGRES_DROP: &str = "\

@@ -1,7 +1,7 @@
 //! What is wrong with a document's sink.
 
 use super::Complaints;
-use crate::flow::spec::{Document, Sink, Text};
+use crate::flow::spec::{Column, Document, FieldType, MongoDbSink, Sink, Text};
 
 impl Document {
     pub(super) fn check_sink(&self, wrong: &mut Complaints) {
@@ -13,6 +13,7 @@ impl Document {
                 }
                 ("sqlite", &s.table, &s.columns)
             }
+            Sink::MongoDb(sink) => return self.check_collection(sink, wrong),
             Sink::Stdout(_) => return,
         };
         let parts: Vec<&str> = table.split('.').collect();
@@ -31,18 +32,43 @@ impl Document {
                     "is not a column name: letters, digits and '_', not starting with a digit, at most 63 characters",
                 );
             }
-            value.pointer().into_iter().for_each(|place| self.check_place(&path, place, wrong));
-            match value.param().map(|name| (name, self.params.get(name))) {
-                Some((name, None)) => wrong.add(&path, format!("there is no parameter {name}; add it under params")),
-                Some((name, Some(Text::Secret(_)))) => wrong.add(&path, format!("the parameter {name} is a secret")),
-                Some((_, Some(_))) | None => (),
-            }
+            self.check_value(&path, value, wrong);
             if value.sql_type().is_some_and(|t| !is_sql_type(t)) {
                 wrong.add(
                     format!("{path}.type"),
                     "is not a type name such as bigint, double precision or numeric(10,2)",
                 );
             }
+        }
+    }
+
+    fn check_collection(&self, sink: &MongoDbSink, wrong: &mut Complaints) {
+        let (path, name) = ("sink.mongodb.collection", &sink.collection);
+        let is_odd = |c: char| c == '$' || c.is_whitespace() || c.is_control();
+        if name.split('.').any(str::is_empty) || name.len() > 120 || name.contains(is_odd) {
+            wrong.add(path, format!("{name:?} is not a collection name: no '$' or space, at most 120 bytes"));
+        }
+        if name.starts_with("tenure_") || name.starts_with("system.") {
+            wrong.add(path, "collections that start with tenure_ or system. are Tenure's and MongoDB's own");
+        }
+        for (field, value) in &sink.fields {
+            let path = format!("sink.mongodb.fields.{field}");
+            if field.is_empty() || field.starts_with('$') || field.contains(['.', '\0']) {
+                wrong.add(&path, "is not a field name: it has no '.', and does not start with '$'");
+            }
+            self.check_value(&path, value, wrong);
+            if value.sql_type().is_some_and(|name| FieldType::named(name).is_none()) {
+                wrong.add(format!("{path}.type"), "is none of string, long, double, decimal and date");
+            }
+        }
+    }
+
+    fn check_value(&self, path: &str, value: &Column, wrong: &mut Complaints) {
+        value.pointer().into_iter().for_each(|place| self.check_place(path, place, wrong));
+        match value.param().map(|name| (name, self.params.get(name))) {
+            Some((name, None)) => wrong.add(path, format!("there is no parameter {name}; add it under params")),
+            Some((name, Some(Text::Secret(_)))) => wrong.add(path, format!("the parameter {name} is a secret")),
+            Some((_, Some(_))) | None => (),
         }
     }
 }

@@ -1,0 +1,81 @@
+//! Records that are kept aside, in the transaction of the batch that they came with.
+
+use mongodb::{
+    ClientSession, Collection, Database,
+    bson::{Binary, Bson, DateTime, Document, doc, spec::BinarySubtype},
+    error::Error,
+};
+use tenure_core::{id::FlowId, token::Token};
+use tracing::warn;
+
+use super::{collections, encoded::Encoded, error::spoken, shared::Shared};
+use crate::{
+    record::Rejected,
+    sink::{
+        committer::{Member, Submission},
+        rejected::{ASIDE_KEPT, refused_row},
+    },
+};
+
+/// Their collection.
+pub const REJECTED: &str = "tenure_rejected";
+/// A validator's words quote the document, which may be as large as one can be.
+const ERROR_MAX: usize = 4096;
+
+pub(super) async fn make_collection(database: &Database) -> Result<(), Error> {
+    collections::ensure(database, REJECTED, Some(doc! { "flow": 1, "_id": 1 })).await
+}
+
+pub(super) async fn keep(
+    database: &Database,
+    session: &mut ClientSession,
+    members: &[Member<Encoded>],
+) -> Result<(), Error> {
+    let mut all = Vec::new();
+    for Member { what, aside, .. } in members {
+        let Encoded { batch, shape, .. } = &*what.load;
+        let refused = aside.iter().map(|it| refused_row(&shape.fields, batch.rows.row(it.row), it));
+        all.extend(batch.rejected.iter().cloned().chain(refused).map(|rejected| document(what, &rejected)));
+    }
+    if !all.is_empty() {
+        database.collection::<Document>(REJECTED).insert_many(all).session(session).await?;
+    }
+    Ok(())
+}
+
+fn document(batch: &Submission<Encoded>, Rejected { error, raw, length }: &Rejected) -> Document {
+    let binary = |_| Binary { subtype: BinarySubtype::Generic, bytes: raw.to_vec() }.into();
+    let Token { lineage, epoch, attempt } = batch.token;
+    doc! {
+        "flow": batch.flow.as_str(), "lineage": lineage as i64, "epoch": epoch as i64, "attempt": i64::from(attempt),
+        "seq": batch.seq as i64, "at": DateTime::now(), "error": &error[..error.floor_char_boundary(ERROR_MAX)],
+        "raw": std::str::from_utf8(raw).map_or_else(binary, Bson::from), "length": *length as i64,
+    }
+}
+
+/// Removes the oldest of these flows once in a while. Nobody waits for that.
+pub(super) fn forget_old(shared: &Shared, database: &Database, members: &[Member<Encoded>]) {
+    let each = members
+        .iter()
+        .flat_map(|it| std::iter::repeat_n(&it.what.flow, it.aside.len() + it.what.load.batch.rejected.len()));
+    let mut flows: Vec<FlowId> = each.filter(|flow| shared.kept.one_more(flow.as_str())).cloned().collect();
+    flows.dedup();
+    if !flows.is_empty() {
+        let aside = database.collection(REJECTED);
+        shared.world.spawn(Box::pin(async move {
+            if let Err(error) = trim(&aside, &flows).await {
+                warn!(error = spoken(&error), "the oldest records of {REJECTED} stay until the next time");
+            }
+        }));
+    }
+}
+
+async fn trim(aside: &Collection<Document>, flows: &[FlowId]) -> Result<(), Error> {
+    for flow in flows.iter().map(FlowId::as_str) {
+        let newest = aside.find_one(doc! { "flow": flow }).projection(doc! { "_id": 1 }).sort(doc! { "_id": -1 });
+        if let Some(old) = newest.skip(ASIDE_KEPT as u64).await? {
+            aside.delete_many(doc! { "flow": flow, "_id": { "$lte": old.get("_id") } }).await?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,63 @@
+//! One flow's door to its collection.
+
+use std::sync::Arc;
+
+use futures_util::{TryFutureExt as _, future::BoxFuture};
+use tenure_core::{
+    flow::{Reason, reason::Code},
+    grant::{Grant, Permit},
+};
+use tokio::sync::oneshot;
+
+use super::{
+    MongoDbHub,
+    claims::{Claim, Progress},
+    encoded::{Encoded, Shape},
+};
+use crate::{
+    record::Batch,
+    sink::{ClaimError, Claimed, FlowSink, Written, refusals::Refusals},
+};
+
+#[derive(Clone)]
+pub(super) struct Door {
+    pub(super) hub: Arc<MongoDbHub>,
+    pub(super) shape: Arc<Shape>,
+    pub(super) refusals: Refusals,
+}
+
+impl Door {
+    /// Asked for at once, answered in the future.
+    fn raise(&self, grant: &Grant, shape: Option<Arc<Shape>>) -> BoxFuture<'static, Result<Claimed, ClaimError>> {
+        let (tell, told) = oneshot::channel();
+        drop(self.hub.claims.send(Claim { grant: grant.clone(), shape, tell, progress: Progress::default() }));
+        let gone =
+            |_| Err(ClaimError::Failed(Reason::new(Code::SinkUnreachable, "mongodb: the sink's task has ended")));
+        Box::pin(told.unwrap_or_else(gone))
+    }
+}
+
+impl FlowSink for Door {
+    fn claim(&self, grant: &Grant) -> BoxFuture<'static, Result<Claimed, ClaimError>> {
+        self.raise(grant, Some(Arc::clone(&self.shape)))
+    }
+
+    fn fence(&self, grant: &Grant) -> BoxFuture<'static, Result<(), ClaimError>> {
+        Box::pin(self.raise(grant, None).map_ok(drop))
+    }
+
+    fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> BoxFuture<'static, Written> {
+        let (Door { hub, shape, refusals }, grant, until) = (self.clone(), permit.grant.clone(), permit.until.cloned());
+        Box::pin(async move {
+            let (collection, unreadable) = (Arc::clone(&shape.collection), batch.rejected.len() as u64);
+            let load = Encoded::of(batch, shape, refusals.of(&grant.flow));
+            let written = hub.group.write(Permit { grant: &grant, until: until.as_ref() }, seq, collection, load).await;
+            refusals.note(&grant.flow, &written, unreadable);
+            written
+        })
+    }
+
+    fn remark(&self) -> Option<Reason> {
+        self.hub.shared.noted()
+    }
+}

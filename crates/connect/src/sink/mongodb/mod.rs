@@ -1,0 +1,83 @@
+//! The MongoDB sink: flows of one node share one session, and with it one transaction at a time.
+//!
+//! A transaction moves the fences first, then inserts, then commits. A commit is a message of its own here, so a process
+//! can always freeze with locks. In this order they all lie behind its fences, which name its session: a claim that meets
+//! a locked fence ends that session. A new transaction ends whatever the last one of its session left open, so no attempt
+//! lands behind another.
+
+mod address;
+mod aside;
+mod claims;
+mod collections;
+mod door;
+mod encoded;
+mod error;
+mod fence;
+mod shared;
+mod value;
+mod writer;
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use futures_util::future::BoxFuture;
+use tenure_core::{
+    flow::{Reason, reason::Code, spec::MongoDbSink},
+    id::FlowId,
+    token::Token,
+};
+use tokio::sync::mpsc;
+
+use self::{
+    address::ANSWER_MAX,
+    claims::Claim,
+    door::Door,
+    encoded::{Encoded, Shape},
+    shared::Shared,
+};
+pub use self::{address::MongoDbClient, aside::REJECTED};
+pub(crate) use self::{address::parse_url, error::spoken};
+use super::{FlowSink, Hub, committer_task::Group, refusals::Refusals};
+use crate::world::World;
+
+/// One database, as one user.
+pub(super) struct MongoDbHub {
+    shared: Arc<Shared>,
+    claims: mpsc::UnboundedSender<Claim>,
+    group: Group<Encoded>,
+}
+
+impl MongoDbHub {
+    /// Starts the hub's tasks, which end with it. Nothing is connected before the first claim.
+    pub(super) fn start(url: &str, application_name: &str, world: Arc<dyn World>) -> MongoDbHub {
+        let shared = Arc::new(Shared::new(url, application_name, Arc::clone(&world)));
+        let (answers, answered) = mpsc::unbounded_channel();
+        let (to_writer, orders) = mpsc::unbounded_channel();
+        tokio::spawn(writer::run(Arc::clone(&shared), orders, answers));
+        let (claims, waiting) = mpsc::unbounded_channel();
+        tokio::spawn(claims::run(Arc::clone(&shared), waiting));
+        let writer = Box::new(move |order| drop(to_writer.send(order)));
+        MongoDbHub { shared, claims, group: Group::start(world, super::nonces(), vec![writer], answered) }
+    }
+
+    /// A flow's door.
+    pub(super) fn door(self: &Arc<Self>, sink: &MongoDbSink, about: Box<str>, refusals: Refusals) -> Arc<dyn FlowSink> {
+        Arc::new(Door { hub: Arc::clone(self), shape: Arc::new(Shape::of(sink, about)), refusals })
+    }
+}
+
+impl Hub for MongoDbHub {
+    fn look(&self, flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, Token>, Reason>> {
+        let shared = Arc::clone(&self.shared);
+        Box::pin(async move {
+            let look = async {
+                let client = &shared.connected().await?.client;
+                let found = fence::read(&client.database, &flows).await.map_err(|error| client.blame(&error))?;
+                Ok(found.into_iter().map(|(flow, fence)| (flow, fence.stored.token)).collect())
+            };
+            tokio::select! {
+                tokens = look => tokens,
+                () = shared.world.sleep(ANSWER_MAX) => Err(Reason::new(Code::SinkUnreachable, "mongodb: no answer to a look")),
+            }
+        })
+    }
+}

@@ -1,0 +1,189 @@
+//! The writer: one session, one transaction at a time.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use mongodb::{
+    ClientSession,
+    bson::{Document, RawDocumentBuf, doc},
+    error::Error,
+};
+use tenure_core::{flow::reason::Code, id::FlowId};
+use tokio::sync::mpsc;
+
+use super::{
+    address::MongoDbClient,
+    aside,
+    encoded::Encoded,
+    error::{Consequence, consequence, spoken, statement_errors},
+    fence::{self, FENCES},
+    shared::Shared,
+};
+use crate::sink::{
+    committer::{Answer, Deadlines, Fault, Member, Nonce, RowRefusal, Target, Work},
+    committer_task::{Answers, Order, cut},
+};
+
+/// What is not aborted by then ends with the session's next transaction, or by the next claim.
+const ABORT_MAX: Duration = Duration::from_millis(200);
+
+/// Ends when the hub does.
+pub(super) async fn run(shared: Arc<Shared>, mut orders: mpsc::UnboundedReceiver<Order<Encoded>>, answers: Answers) {
+    while let Some(order) = orders.recv().await {
+        // A cut may arrive after its batch was answered.
+        if let Order::Do(batch, work) = order {
+            drop(answers.send((batch, attend(&shared, work, cut(&mut orders, batch)).await)));
+        }
+    }
+}
+
+/// Does the work, unless it is cut off or the server falls silent.
+async fn attend(shared: &Shared, work: Work<Encoded>, cut_off: impl Future<Output = ()>) -> Answer {
+    let connected = match shared.connected().await {
+        Ok(connected) => connected,
+        Err(reason) => return Answer::Again { target: None, reason },
+    };
+    let (client, session) = (&connected.client, &mut *connected.session.lock().await);
+    let mut writer = Writer { shared, client, session };
+    let answer = tokio::select! {
+        answer = writer.work_on(work) => answer.unwrap_or_else(|refusal| refusal),
+        () = cut_off => Answer::Ambiguous(client.reason(Code::SinkUnreachable, "cut off: a permit ended")),
+        silence = shared.watch(client) => Answer::Ambiguous(silence),
+    };
+    writer.abort().await;
+    answer
+}
+
+struct Writer<'w> {
+    shared: &'w Shared,
+    client: &'w MongoDbClient,
+    session: &'w mut ClientSession,
+}
+
+/// An error is the answer of work that ended early.
+type Step<T = ()> = Result<T, Answer>;
+
+impl Writer<'_> {
+    async fn work_on(&mut self, work: Work<Encoded>) -> Step<Answer> {
+        match work {
+            Work::Look(flows) => {
+                let found =
+                    fence::read(&self.client.database, &flows).await.map_err(|error| self.meaning(&error, None))?;
+                return Ok(Answer::Looked(found.into_iter().map(|(flow, fence)| (flow, fence.stored)).collect()));
+            }
+            Work::Commit { nonce, members, until } => self.commit(nonce, &members, &until).await?,
+            Work::Probe(member) => {
+                // It is rolled back, but what it locks has to lie behind the fence, too.
+                let members = [member];
+                self.begin(&members, Nonce(0))
+                    .await
+                    .map_err(|error| self.meaning(&error, Some(&members[0].what.target)))?;
+                self.insert(&members).await?;
+            }
+        }
+        Ok(Answer::Done { aside: Vec::new() })
+    }
+
+    async fn commit(&mut self, nonce: Nonce, members: &[Member<Encoded>], until: &Deadlines) -> Step {
+        match self.begin(members, nonce).await {
+            Ok(true) => (),
+            Ok(false) => return Err(self.fenced(members).await?),
+            Err(error) if consequence(&error) == Consequence::Conflict => return Err(self.held(members).await?),
+            Err(error) => return Err(self.meaning(&error, None)),
+        }
+        self.insert(members).await?;
+        aside::keep(&self.client.database, self.session, members).await.map_err(|error| self.meaning(&error, None))?;
+        if until.first().is_some_and(|end| self.shared.world.now() >= end) {
+            return Err(self.again("a permit ended before the commit"));
+        }
+        // The driver repeats a commit by itself, so no error of it is sure. The next attempt finds out.
+        self.session.commit_transaction().await.map_err(|error| Answer::Ambiguous(self.client.blame(&error)))?;
+        aside::forget_old(self.shared, &self.client.database, members);
+        Ok(())
+    }
+
+    /// Begins a transaction with the members' fences. True if all of them have moved.
+    async fn begin(&mut self, members: &[Member<Encoded>], nonce: Nonce) -> Result<bool, Error> {
+        self.session.start_transaction().await?;
+        let statements: Vec<Document> = members.iter().map(|member| fence::advance(&member.what, nonce)).collect();
+        let update = self.client.database.run_command(doc! { "update": FENCES, "updates": statements });
+        let answer = update.session(&mut *self.session).await?;
+        statement_errors(&answer).next().map_or(Ok(answer.get_i32("n").is_ok_and(|n| n as usize == members.len())), Err)
+    }
+
+    async fn abort(&mut self) {
+        tokio::select! {
+            biased;
+            _or_none_was_open = self.session.abort_transaction().into_future() => (),
+            () = self.shared.world.sleep(ABORT_MAX) => (),
+        }
+    }
+
+    /// Whose fences did not move. A transaction also sees what no majority has yet, and that proves no earlier attempt,
+    /// so they are read outside of it.
+    async fn fenced(&mut self, members: &[Member<Encoded>]) -> Step<Answer> {
+        self.abort().await;
+        let flows: Vec<FlowId> = members.iter().map(|member| member.what.flow.clone()).collect();
+        let found = fence::read(&self.client.database, &flows).await.map_err(|error| self.meaning(&error, None))?;
+        let other = |Member { what, .. }: &Member<Encoded>| {
+            let stored = found.get(&what.flow).map(|fence| fence.stored);
+            let fits =
+                stored.is_some_and(|it| (it.token, it.holder, it.seq + 1) == (what.token, what.holder, what.seq));
+            (!fits).then(|| (what.flow.clone(), stored))
+        };
+        let fenced: Vec<_> = members.iter().filter_map(other).collect();
+        Ok(if fenced.is_empty() {
+            self.again("no majority of the members confirms what is written")
+        } else {
+            Answer::Fenced(fenced)
+        })
+    }
+
+    /// Whose fences somebody has locked: found by halves, in transactions that are rolled back.
+    async fn held(&mut self, members: &[Member<Encoded>]) -> Step<Answer> {
+        let (mut flows, mut parts) = (Vec::new(), vec![members]);
+        while let Some(part) = parts.pop() {
+            self.abort().await;
+            match (self.begin(part, Nonce(0)).await, part) {
+                (Ok(_), _) => (),
+                (Err(error), _) if consequence(&error) != Consequence::Conflict => {
+                    return Err(self.meaning(&error, None));
+                }
+                (Err(_), [one]) => flows.push(one.what.flow.clone()),
+                (Err(_), _) => parts.extend(<[_; 2]>::from(part.split_at(part.len() / 2))),
+            }
+        }
+        let detail = format!("the flow's document in {FENCES} is locked by another transaction");
+        Ok(Answer::Held { flows, reason: self.client.reason(Code::SinkRefuses, detail) })
+    }
+
+    async fn insert(&mut self, members: &[Member<Encoded>]) -> Step {
+        let mut collections: BTreeMap<&Target, (Vec<_>, Vec<&RawDocumentBuf>)> = BTreeMap::new();
+        for Member { what, rows, .. } in members.iter().filter(|member| !member.rows.is_empty()) {
+            let rows = rows.iter().cloned().flatten().map(|row| ((what.ticket, row), &what.load.documents[row]));
+            collections.entry(&what.target).or_default().extend(rows);
+        }
+        for (name, (sent, documents)) in collections {
+            let collection = self.client.database.collection::<RawDocumentBuf>(name);
+            let Err(error) = collection.insert_many(documents).session(&mut *self.session).await else { continue };
+            let Consequence::Row(index) = consequence(&error) else { return Err(self.meaning(&error, Some(name))) };
+            let (error, target, row) = (spoken(&error).into(), Some(Arc::clone(name)), sent.get(index).copied());
+            return Err(Answer::Refused(RowRefusal { error, target, row, fault: Fault::Row }));
+        }
+        Ok(())
+    }
+
+    /// What an error before the commit means that is no fault of a flow's row.
+    fn meaning(&self, error: &Error, collection: Option<&Target>) -> Answer {
+        let place = collection.map(|name| format!("collection {name}: ")).unwrap_or_default();
+        let (target, reason) = (collection.cloned(), self.client.reason(Code::SinkRefuses, place + &spoken(error)));
+        match consequence(error) {
+            Consequence::Row(_) | Consequence::Refused => Answer::Unfit { target, reason },
+            Consequence::Conflict => Answer::Again { target, reason },
+            Consequence::Lost => self.again(&spoken(error)),
+        }
+    }
+
+    fn again(&self, why: &str) -> Answer {
+        Answer::Again { target: None, reason: self.client.reason(Code::SinkUnreachable, why) }
+    }
+}
