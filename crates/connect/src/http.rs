@@ -1,18 +1,29 @@
 //! The one way out for HTTP: resolve, judge the address, dial that address, TLS, one request. No redirect is followed and
 //! no proxy is asked, since either would lead to an address that nobody has judged.
 
+use std::{
+    fmt,
+    future::poll_fn,
+    net::IpAddr,
+    pin::Pin,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, Full};
+use http_body_util::Full;
 use hyper::{
-    Request, Response, Uri,
-    body::Incoming,
+    Request, Response,
+    body::{Body as _, Incoming},
     client::conn::http1,
     header::{HOST, HeaderValue, USER_AGENT},
 };
 use hyper_util::rt::TokioIo;
+use tenure_core::flow::{Reason, reason::Code};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     task::JoinSet,
+    time::{Instant, timeout_at},
 };
 
 use crate::{
@@ -23,16 +34,21 @@ use crate::{
     },
 };
 
+/// What a connection reads at once, and the longest head of an answer. Feeds are many.
+const BUFFER_MAX: usize = 64 * 1024;
+
 /// Calls web services. How long that may take is the caller's to say.
 #[derive(Clone)]
 pub struct HttpClient {
-    reach: Reach,
-    trust: Trust,
+    pub(crate) reach: Reach,
+    pub(crate) trust: Trust,
 }
 
 /// The body of an answer, as it comes. Dropping it closes the connection.
 pub struct HttpBody {
     body: Incoming,
+    /// Who answered.
+    pub(crate) server: IpAddr,
     _connection: JoinSet<hyper::Result<()>>,
 }
 
@@ -46,41 +62,53 @@ impl HttpClient {
     ///
     /// # Errors
     /// No answer has begun; why, naming the host and nothing else of the URL.
-    pub async fn send(&self, mut request: Request<Bytes>, tls_ca: Option<&str>) -> Result<Response<HttpBody>, String> {
+    pub async fn send(&self, request: Request<Bytes>, tls_ca: Option<&str>) -> Result<Response<HttpBody>, String> {
+        let files = Files { ca: tls_ca.map(str::to_owned), ..Files::default() };
+        self.send_with(request, files).await.map_err(|reason| reason.detail)
+    }
+
+    /// The same with a certificate of one's own, and with a source's reasons.
+    pub(crate) async fn send_with(
+        &self,
+        mut request: Request<Bytes>,
+        files: Files,
+    ) -> Result<Response<HttpBody>, Reason> {
+        let unusable =
+            || Reason::new(Code::SourceFailed, "the URL must start with http:// or https://, and name a host");
         let uri = request.uri().clone();
         let (host, is_encrypted) = match (uri.host(), uri.scheme_str()) {
             (Some(host), Some(scheme @ ("http" | "https"))) => (host, scheme == "https"),
-            _ => return Err("the URL must start with http:// or https://, and name a host".to_owned()),
+            _ => return Err(unusable()),
         };
         let address = format!("{host}:{}", uri.port_u16().unwrap_or(if is_encrypted { 443 } else { 80 }));
         let named = HeaderValue::from_str(if uri.port().is_some() { &address } else { host });
-        request.headers_mut().insert(HOST, named.map_err(|error| error.to_string())?);
+        request.headers_mut().insert(HOST, named.map_err(|_| unusable())?);
         let agent = HeaderValue::from_static(concat!("tenure/", env!("CARGO_PKG_VERSION")));
         request.headers_mut().entry(USER_AGENT).or_insert(agent);
-        *request.uri_mut() = uri.path_and_query().cloned().map(Uri::from).unwrap_or_default();
+        let target = uri.query().map_or_else(|| uri.path().to_owned(), |query| format!("{}?{query}", uri.path()));
+        *request.uri_mut() = target.parse().map_err(|_| unusable())?;
 
-        let stream = dial_where(&address, |ip| self.reach.allows(ip, is_encrypted)).await;
-        let stream = stream.map_err(|reason| reason.detail)?;
+        let stream = dial_where(&address, |ip| self.reach.allows(ip, is_encrypted)).await?;
+        let failed = |code, error: &dyn fmt::Display| Reason::new(code, format!("{address}: {error}"));
+        let server = stream.peer_addr().map_err(|error| failed(Code::SourceClosed, &error))?.ip();
         let answer = if is_encrypted {
-            let files = Files { ca: tls_ca.map(str::to_owned), ..Files::default() };
-            let stream = self.trust.encrypt(files, &address, stream, || ()).await;
-            exchange(stream.map_err(|reason| reason.detail)?, request).await
+            exchange(self.trust.encrypt(files, &address, stream, || ()).await?, request, server).await
         } else {
-            exchange(stream, request).await
+            exchange(stream, request, server).await
         };
-        answer.map_err(|error| format!("{address}: {error}"))
+        answer.map_err(|error| failed(if error.is_parse() { Code::SourceFailed } else { Code::SourceClosed }, &error))
     }
 }
 
-async fn exchange<S>(stream: S, request: Request<Bytes>) -> hyper::Result<Response<HttpBody>>
+async fn exchange<S>(stream: S, request: Request<Bytes>, server: IpAddr) -> hyper::Result<Response<HttpBody>>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let (mut sender, driver) = http1::handshake(TokioIo::new(stream)).await?;
+    let (mut sender, driver) = http1::Builder::new().max_buf_size(BUFFER_MAX).handshake(TokioIo::new(stream)).await?;
     let mut connection = JoinSet::new();
     connection.spawn(driver);
     let answer = sender.send_request(request.map(Full::new)).await?;
-    Ok(answer.map(|body| HttpBody { body, _connection: connection }))
+    Ok(answer.map(|body| HttpBody { body, server, _connection: connection }))
 }
 
 impl HttpBody {
@@ -89,11 +117,24 @@ impl HttpBody {
     /// # Errors
     /// The connection ended before the body did.
     pub async fn next(&mut self) -> Result<Option<Bytes>, String> {
-        while let Some(frame) = self.body.frame().await {
-            if let Ok(bytes) = frame.map_err(|error| format!("the answer broke off: {error}"))?.into_data() {
-                return Ok(Some(bytes));
-            }
+        poll_fn(|cx| self.poll_next(cx)).await
+    }
+
+    pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, String>> {
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(cx)).transpose();
+        let frame = frame.map_err(|error| format!("the answer broke off: {error}"))?;
+        // Trailers are no bytes.
+        Poll::Ready(Ok(frame.map(|frame| frame.into_data().unwrap_or_default())))
+    }
+
+    /// What has come within that time, until it is so much.
+    pub(crate) async fn beginning(&mut self, most: usize, within: Duration) -> Vec<u8> {
+        let (mut said, until) = (Vec::new(), Instant::now() + within);
+        while said.len() < most
+            && let Ok(Ok(Some(more))) = timeout_at(until, self.next()).await
+        {
+            said.extend(more);
         }
-        Ok(None)
+        said
     }
 }

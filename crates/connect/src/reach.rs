@@ -36,6 +36,12 @@ pub enum Reach {
 }
 
 impl Reach {
+    /// Where a server at that address may send its clients: a public one not into private networks.
+    pub fn redirected_by(server: IpAddr) -> Reach {
+        let server = server.to_canonical();
+        if is_public(server) { Reach::PublicAnd(vec![server.into()]) } else { Reach::Anywhere }
+    }
+
     /// Whether that address may be called, with TLS or without.
     pub fn allows(&self, address: IpAddr, is_encrypted: bool) -> bool {
         let address = address.to_canonical();
@@ -72,5 +78,11 @@ mod tests {
         {
             assert_eq!(ways(private), [false, false], "{private}");
         }
+    }
+
+    #[test]
+    fn a_public_server_redirects_nobody_into_a_private_network() {
+        let allows = |from: &str| Reach::redirected_by(from.parse().unwrap()).allows("10.0.0.2".parse().unwrap(), true);
+        assert_eq!((allows("11.0.0.1"), allows("10.0.0.1")), (false, true));
     }
 }

@@ -33,6 +33,7 @@ pub const LATER: &[(&str, Release)] = &[
     ("sink.sqlite.empty_as_null", Release(0, 2, 0)),
     ("source.exec.hello.[]", Release(0, 2, 0)),
     ("source.exec.hello.~{position|", Release(0, 2, 0)),
+    ("source.http", Release(0, 2, 0)),
     ("source.tcp.answers", Release(0, 2, 0)),
     ("source.tcp.hello.[]", Release(0, 2, 0)),
     ("source.tcp.hello.~{position|", Release(0, 2, 0)),

@@ -15,8 +15,10 @@ mod bytes;
 mod conversation;
 pub(crate) mod dial;
 mod read_ahead;
+mod events;
 pub mod exec;
 mod handshake;
+mod http;
 mod names;
 pub mod opener;
 mod refusal;
@@ -43,6 +45,11 @@ pub trait Source: Send {
     /// at once.
     fn poll_close(&mut self, _cx: &mut Context<'_>) -> Poll<()> {
         Poll::Ready(())
+    }
+
+    /// After its end: if that was the proper end of an answer, the least pause before the next request.
+    fn again_after(&self) -> Option<Duration> {
+        None
     }
 
     /// True if the other end waits for answers or signs of life, which come with polling only.

@@ -17,6 +17,7 @@ use super::{
     OPEN_WITHIN, Opener, Source,
     conversation::{Names, Script},
     exec::{self, ExecList},
+    http::Get,
     request,
     secrets::Secrets,
     tcp,
@@ -74,11 +75,10 @@ impl Opener for Sources {
     }
 
     fn hurdle(&self, document: &Document) -> Option<Reason> {
-        let spec::Source { tcp, websocket, exec: _, readers: _ } = &document.source;
         let plain = |name: &str| document.params.get(name)?.plain().map(str::to_owned);
-        let address = tcp.as_ref().map(|tcp| tcp.address.clone());
+        let address = document.source.tcp.as_ref().map(|tcp| tcp.address.clone());
         let address =
-            address.or_else(|| request::address(&request::uri(document, &websocket.as_ref()?.url, plain).ok()?));
+            address.or_else(|| request::address(&request::uri(document, document.source.url()?, plain).ok()?));
         self.upstreams.hurdle(&address?, &document.id)
     }
 }
@@ -93,7 +93,7 @@ impl Sources {
         let names = names(document, secrets, position);
         // What is to be said has to be said, and answered, until then.
         let script = |names, ending| Script::of(document, names, ending, Instant::now() + self.within * 9 / 10);
-        let spec::Source { tcp, websocket, exec, readers: _ } = &document.source;
+        let spec::Source { tcp, websocket, http, exec, readers: _ } = &document.source;
         if let Some(tcp) = tcp {
             let call = self.upstreams.call(&tcp.address, &document.id).await;
             return self.in_time(tcp::open(tcp, script(names, "\n"), self.trust.clone(), call)).await;
@@ -102,6 +102,11 @@ impl Sources {
             let invitation = Invitation::new(document, ws, &names, secrets)?;
             let call = self.upstreams.call(&invitation.address, &document.id).await;
             return self.in_time(websocket::open(invitation, script(names, ""), self.trust.clone(), call)).await;
+        }
+        if let Some(http) = http {
+            let get = Get::new(document, http, &names, secrets)?;
+            let call = self.upstreams.call(&get.address, &document.id).await;
+            return self.in_time(Box::pin(get.open(self.trust.clone(), call))).await;
         }
         match exec {
             Some(command) => {

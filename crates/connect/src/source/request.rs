@@ -34,7 +34,7 @@ pub(super) fn address(uri: &Uri) -> Option<String> {
 }
 
 pub(super) fn is_secure(uri: &Uri) -> bool {
-    uri.scheme_str().is_some_and(|scheme| scheme.eq_ignore_ascii_case("wss"))
+    uri.scheme_str().is_some_and(|scheme| scheme.eq_ignore_ascii_case("wss") || scheme == "https")
 }
 
 /// The headers with their names and secrets filled in.

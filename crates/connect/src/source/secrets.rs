@@ -3,6 +3,7 @@
 use std::{
     sync::Arc,
     task::{Context, Poll},
+    time::Duration,
 };
 
 use tenure_core::flow::{
@@ -31,11 +32,10 @@ struct Known {
 impl Secrets {
     /// Reads them, on the node that needs them. Files may take long, and not on the threads of feeds.
     pub(super) async fn of(spec: &Spec) -> Result<Secrets, Reason> {
-        let headers = spec.source.websocket.iter().flat_map(|ws| &ws.headers);
         let places: Vec<(String, Secret)> = spec
             .params
             .iter()
-            .chain(headers)
+            .chain(spec.source.headers())
             .filter_map(|(name, text)| match text {
                 Text::Secret(place) => Some((name.clone(), place.clone())),
                 Text::Plain(_) | Text::Literal { .. } => None,
@@ -116,6 +116,10 @@ impl Source for Guarded {
 
     fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.source.poll_close(cx)
+    }
+
+    fn again_after(&self) -> Option<Duration> {
+        self.source.again_after()
     }
 
     fn is_waited_for(&self) -> bool {

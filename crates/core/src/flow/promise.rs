@@ -6,7 +6,7 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::spec::{Document, Hello, Readers, Sink, Source, placeholders};
+use super::spec::{Document, Hello, Readers, Sink, placeholders};
 
 /// What happens to data across a hand-over or a crash.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
@@ -59,7 +59,7 @@ pub struct Promise {
 /// What this flow's connectors promise.
 pub fn promise(document: &Document) -> Promise {
     let keeps_position = !matches!(document.sink, Sink::Stdout(_));
-    let replay = match (keeps_position && document.codec.position().is_some(), is_told_position(&document.source)) {
+    let replay = match (keeps_position && document.codec.position().is_some(), is_told_position(document)) {
         (true, true) => Replay::Resumes,
         (true, false) => Replay::Depends,
         (false, _) => Replay::FireAndForget,
@@ -80,10 +80,12 @@ pub fn stops_on_lease_loss(document: &Document) -> bool {
 }
 
 /// True if the source is told where to go on.
-fn is_told_position(source: &Source) -> bool {
-    let url = source.websocket.as_ref().map(|ws| ws.url.as_str());
+pub(super) fn is_told_position(document: &Document) -> bool {
+    let source = &document.source;
     let hello = source.talk().hello.into_iter().flat_map(Hello::texts);
-    hello.chain(url).any(|text| placeholders(text).any(|name| name == "position"))
+    hello.chain(source.url()).any(|text| placeholders(text).any(|name| name == "position"))
+        || source.has_position_in_a_header()
+        || document.resumes_by_event_id()
 }
 
 impl fmt::Display for Replay {
@@ -137,6 +139,8 @@ mod tests {
             r#"{"tcp":{"address":"h:1","hello":"FROM {position}"}}"#,
             r#"{"websocket":{"url":"ws://h/?from={position}"}}"#,
             r#"{"websocket":{"url":"ws://h","hello":"{position}"}}"#,
+            r#"{"http":{"url":"http://h/?after={position}"}}"#,
+            r#"{"http":{"url":"http://h/","headers":{"x-after":"{position}"}}}"#,
             r#"{"exec":{"name":"x","hello":"{position}"}}"#,
         ] {
             assert_eq!(replay(told), Replay::Resumes, "{told}");
@@ -145,6 +149,7 @@ mod tests {
             r#"{"tcp":{"address":"h:1"}}"#,
             r#"{"tcp":{"address":"h:1","hello":"GO {channel}"}}"#,
             r#"{"websocket":{"url":"ws://h"}}"#,
+            r#"{"http":{"url":"http://h/","events":true}}"#,
             r#"{"exec":{"name":"x"}}"#,
         ] {
             assert_eq!(replay(untold), Replay::Depends, "{untold}");

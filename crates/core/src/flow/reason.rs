@@ -63,8 +63,11 @@ codes! {
             "The upstream closed the connection."
             "Wait: the flow connects again by itself. If it happens often, ask the upstream's operator."
         SourceFailed "source_failed" "Upstream does not keep to its protocol"
-            "The upstream did not keep to what is expected: TLS, WebSocket, the `hello`, or a command's exit status."
+            "The upstream did not keep to what is expected: TLS, HTTP, WebSocket, the `hello`, or a command's exit status."
             "Compare the flow's `source` with what the upstream asks for; the flow tries again by itself."
+        SourceEnded "source_ended" "Upstream has no more"
+            "The upstream said that the feed is over, and that it is not to be asked again."
+            "Remove the flow, or have it ask once more with `tenure flow restart ID`."
         SinkUnreachable "sink_unreachable" "Sink does not answer"
             "The sink cannot be reached, or did not answer in time."
             "Look at the database; the flow tries again by itself. `--force` stops a flow whose sink is gone for good."
@@ -174,6 +177,7 @@ impl Code {
     pub fn needs_person(self) -> bool {
         match self {
             Code::SinkRefuses
+            | Code::SourceEnded
             | Code::SecretMissing
             | Code::ExecNotListed
             | Code::Stuck
@@ -203,6 +207,7 @@ impl Code {
     /// Itself, or the nearest one that the first release (0.1.0) knows.
     fn nearest(self) -> Code {
         match self {
+            Code::SourceEnded => Code::SourceClosed,
             Code::SinkSlow => Code::SinkUnreachable,
             Code::RepeatsOnly | Code::CountsAnew => Code::Quiet,
             Code::Notice => Code::BadRecords,

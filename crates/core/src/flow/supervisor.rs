@@ -3,7 +3,11 @@
 
 use std::time::Duration;
 
-use super::reason::{Code, Reason};
+use super::{
+    promise::is_told_position,
+    reason::{Code, Reason},
+    spec::{Document, EVERY_MIN},
+};
 use crate::{moment::Dice, token::Token};
 
 /// The first retry comes within this span; each further failure doubles it.
@@ -57,7 +61,7 @@ pub struct Circumstances {
 pub enum Next {
     /// It starts again under the next attempt, after [`backoff`].
     Retry(Reason),
-    /// It rests under this grant: somebody else has the sink.
+    /// It rests under this grant: somebody else has the sink, or the feed is over.
     Rest(Reason),
     /// It rests, too. If no successor is heard of soon, the store has gone back: [`regressed`].
     AwaitSuccessor {
@@ -92,11 +96,23 @@ pub fn after(exit: Exit, of: &Circumstances) -> Next {
         Exit::Failed(reason) if of.told => Next::Over(Some(reason)),
         // It noticed before the node did.
         Exit::Failed(reason) if reason.code == Code::LeaseDoubtful => Next::AwaitSession(reason),
+        Exit::Failed(reason) if reason.code == Code::SourceEnded => Next::Rest(reason),
         Exit::Failed(reason) => Next::Retry(reason),
         Exit::Stopped | Exit::OrphanEnded if !of.told && of.live => {
             Next::Retry(Reason::new(Code::SourceClosed, "the pipeline ended although nobody had told it to"))
         }
         Exit::Stopped | Exit::OrphanEnded => Next::Over(None),
+    }
+}
+
+/// How soon a source whose answer has ended as it should is asked again, within the same attempt. Load balancers end
+/// streams, so that is no failure; but a short answer is one if the next request would be the same, and nobody has
+/// named a pause. `retry` is the upstream's.
+pub fn next_request(flow: &Document, retry: Duration, went_on: bool, lasted: Duration) -> Option<Duration> {
+    match flow.source.http.as_ref()?.every {
+        Some(every) => Some(every.0.max(retry)),
+        None if went_on && is_told_position(flow) || lasted >= HEALTHY_AFTER => Some(retry),
+        None => (!retry.is_zero()).then(|| retry.max(EVERY_MIN)),
     }
 }
 
@@ -176,5 +192,22 @@ mod tests {
         let told = Circumstances { told: true, ..of };
         assert_eq!(after(Exit::Failed(failed.clone()), &told), Next::Over(Some(failed)));
         assert!(backoff(3, &mut Dice::from_seed(1)) <= backoff_span(3));
+    }
+
+    #[test]
+    fn the_same_request_is_never_repeated_without_a_pause() {
+        let pause = |http: &str, retry, went_on, lasted| {
+            let flow =
+                format!(r#"{{"id":"a","source":{{"http":{http}}},"codec":{{"lines":{{}}}},"sink":{{"stdout":{{}}}}}}"#);
+            let [retry, lasted] = [retry, lasted].map(Duration::from_millis);
+            next_request(&serde_json::from_str(&flow).unwrap(), retry, went_on, lasted).map(|it| it.as_millis())
+        };
+        let (told, untold) = (r#"{"url":"http://h/{position}"}"#, r#"{"url":"http://h/"}"#);
+        assert_eq!(
+            [pause(told, 0, true, 5), pause(told, 0, false, 5), pause(untold, 0, true, 5)],
+            [Some(0), None, None]
+        );
+        assert_eq!([pause(told, 1, false, 5), pause(untold, 0, false, 10_000)], [Some(1000), Some(0)]);
+        assert_eq!(pause(r#"{"url":"http://h/","every":"5s"}"#, 0, true, 5), Some(5000));
     }
 }

@@ -279,7 +279,7 @@ fn is_clean(now: Moment, ended: &Ended, exit: &Exit) -> bool {
     match exit {
         Exit::Stopped => ended.settles_by.is_some_and(|by| now < by),
         Exit::Failed(reason) => {
-            matches!(reason.code, Code::SourceUnreachable | Code::SourceClosed | Code::SourceFailed)
+            matches!(reason.code, Code::SourceUnreachable | Code::SourceClosed | Code::SourceFailed | Code::SourceEnded)
         }
         Exit::OrphanEnded | Exit::Fenced { .. } | Exit::Regressed { .. } => false,
     }

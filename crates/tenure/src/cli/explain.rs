@@ -233,6 +233,11 @@ fn notes(spec: &Spec, promise: Promise) -> Vec<String> {
         ].map(str::to_owned)),
         Sink::Stdout(_) => notes.push("the records go to the standard output of whichever node has the flow".to_owned()),
     }
+    if spec.resumes_by_event_id() {
+        notes.push("the position is sent as Last-Event-ID; an upstream that has forgotten it does not say so, and events without an id of their own may be stored again".to_owned());
+    } else if spec.source.http.is_some() && promise.replay == Replay::FireAndForget {
+        notes.push("an answer that ends is asked for again, and what it repeats is stored again".to_owned());
+    }
     if spec.source.exec.is_some() {
         notes.push(
             "the command must be listed in tenure.toml of every node that may run the flow; it runs once per holder"
@@ -254,7 +259,11 @@ fn order(spec: &Spec) -> PositionOrder {
 
 /// Where the position can be put.
 fn ask(spec: &Spec) -> &'static str {
-    if spec.source.websocket.is_some() { "the url or the hello" } else { "the hello" }
+    match spec.source.kind() {
+        "websocket" => "the url or the hello",
+        "http" => "the url or a header",
+        _ => "the hello",
+    }
 }
 
 #[cfg(test)]

@@ -108,6 +108,7 @@ fn a_source() -> BoxedStrategy<Source> {
         (option::of(tcp), option::of(websocket), readers).prop_map(|(tcp, websocket, readers)| Source {
             tcp,
             websocket,
+            http: None,
             exec: None,
             readers
         }),

@@ -24,7 +24,7 @@ pub use sink::{
     Column, Database, FieldType, MongoDbSink, OnConflict, ParamColumn, Postgres, Sink, Sqlite, Stdout, Table,
     TypedColumn,
 };
-pub use source::{Exec, Readers, Source, Tcp, WebSocket};
+pub use source::{Exec, HttpSource, Readers, Source, Tcp, WebSocket};
 pub use span::Span;
 pub use talk::{AnswerRule, Condition, Hello, Keepalive, Step, Talk, Text};
 pub use template::{MessageKind, fill, fill_message, leading, placeholders};
@@ -36,8 +36,8 @@ pub const DOCUMENT_MAX: usize = 256 * 1024;
 pub const LINE_MAX_DEFAULT: u32 = 1024 * 1024;
 /// The shortest `supervision.freshness`: holders look once a second or so.
 pub const FRESHNESS_MIN: Duration = Duration::from_secs(1);
-/// The shortest `keepalive.every`.
-pub const KEEPALIVE_MIN: Duration = Duration::from_secs(1);
+/// The shortest `every`, of a keepalive or a request.
+pub const EVERY_MIN: Duration = Duration::from_secs(1);
 /// So many places of a record can decide whether it is stored.
 pub const WHERE_MAX: usize = 64;
 /// The heaviest a flow may be.
@@ -54,7 +54,7 @@ pub struct Document {
     /// Free labels, for selecting (`--label`) and for `placement.spread`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
-    /// Values usable as `{name}` in whatever is said to the upstream, and in a WebSocket's `url`. `{ env: NAME }`
+    /// Values usable as `{name}` in whatever is said to the upstream, and in a source's `url`. `{ env: NAME }`
     /// and `{ file: PATH }` are read on the node that runs the flow, `{ value: SECRET }` is stored sealed, and
     /// `{ text: TEXT }` is encoded whole in a URL.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -131,12 +131,20 @@ impl Document {
         (id, params, source, codec, sink) == (&other.id, &other.params, &other.source, &other.codec, &other.sink)
     }
 
+    /// True if its position is the id of an event, which its upstream wants back as `Last-Event-ID`.
+    pub fn resumes_by_event_id(&self) -> bool {
+        let is_id = |position: &Position| position.pointer() == "/id" && position.session().is_none();
+        self.source.http.as_ref().is_some_and(|http| http.events)
+            && matches!(&self.codec, Codec::Ndjson(Ndjson { each: None, position: Some(position), .. }) if is_id(position))
+    }
+
     /// After how much silence a connection is given up, if ever. Without positions, what a feed repeats on each connect
-    /// would be stored each time: there it has to be asked for.
+    /// would be stored each time: there it has to be asked for. An answer that is meant to end has a minute.
     pub fn reconnects_after(&self) -> Option<Duration> {
         let Supervision { freshness, reconnect, .. } = self.supervision;
         let usual = || self.codec.position().and(freshness).map(|span| (span.0 * 4).max(Duration::from_secs(60)));
-        reconnect.map(|span| span.0).or_else(usual).filter(|after| !after.is_zero())
+        let polled = self.source.http.as_ref().and_then(|http| http.every).map(|_| Duration::from_secs(60));
+        reconnect.map(|span| span.0).or(polled).or_else(usual).filter(|after| !after.is_zero())
     }
 }
 

@@ -87,8 +87,7 @@ pub trait HasSecrets: Clone {
 
 impl HasSecrets for Document {
     fn change_secrets(&mut self, change: &mut dyn FnMut(&mut Secret)) {
-        let headers = self.source.websocket.iter_mut().flat_map(|ws| ws.headers.values_mut());
-        for text in self.params.values_mut().chain(headers) {
+        for text in self.params.values_mut().chain(self.source.headers_mut()) {
             if let Text::Secret(secret) = text {
                 change(secret);
             }

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{AnswerRule, Hello, Keepalive, Text, is_default};
+use super::{AnswerRule, Hello, Keepalive, Span, Text, is_default, placeholders};
 
-/// Exactly one of `tcp`, `websocket` and `exec`.
+/// Exactly one of `tcp`, `websocket`, `http` and `exec`.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Source {
@@ -17,6 +17,9 @@ pub struct Source {
     /// A WebSocket that Tenure opens. The end of a message ends a record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub websocket: Option<WebSocket>,
+    /// A GET whose answer is the feed: an event stream, or lines.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub http: Option<HttpSource>,
     /// A command that the operator listed in `tenure.toml`; its standard output is the feed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exec: Option<Exec>,
@@ -28,12 +31,41 @@ pub struct Source {
 impl Source {
     /// Its word in a document.
     pub fn kind(&self) -> &'static str {
-        let Source { tcp, websocket, exec: _, readers: _ } = self;
-        match (tcp, websocket) {
-            (Some(_), _) => "tcp",
-            (None, Some(_)) => "websocket",
-            (None, None) => "exec",
-        }
+        self.kinds().next().unwrap_or_default()
+    }
+
+    /// The words of all that are given; a checked document has one.
+    pub(super) fn kinds(&self) -> impl Iterator<Item = &'static str> {
+        let Source { tcp, websocket, http, exec, readers: _ } = self;
+        let all = [
+            ("tcp", tcp.is_some()),
+            ("websocket", websocket.is_some()),
+            ("http", http.is_some()),
+            ("exec", exec.is_some()),
+        ];
+        all.into_iter().filter_map(|(kind, is_given)| is_given.then_some(kind))
+    }
+
+    /// The URL that it asks for, if it asks by HTTP.
+    pub fn url(&self) -> Option<&str> {
+        self.websocket.as_ref().map(|it| &*it.url).or(self.http.as_ref().map(|it| &*it.url))
+    }
+
+    /// The headers of that request.
+    pub fn headers(&self) -> impl Iterator<Item = (&String, &Text)> {
+        self.websocket.iter().flat_map(|it| &it.headers).chain(self.http.iter().flat_map(|it| &it.headers))
+    }
+
+    pub(super) fn headers_mut(&mut self) -> impl Iterator<Item = &mut Text> {
+        let all =
+            self.websocket.iter_mut().map(|it| &mut it.headers).chain(self.http.iter_mut().map(|it| &mut it.headers));
+        all.flat_map(BTreeMap::values_mut)
+    }
+
+    /// True if one of these headers tells the position.
+    pub fn has_position_in_a_header(&self) -> bool {
+        self.headers()
+            .any(|(_, text)| matches!(text, Text::Plain(text) if placeholders(text).any(|name| name == "position")))
     }
 }
 
@@ -89,6 +121,33 @@ pub struct WebSocket {
     /// The subprotocol to ask for.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subprotocol: Option<String>,
+    /// A PEM file with further certificate authorities to trust.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tls_ca: Option<String>,
+    /// A PEM file with this client's certificate, for upstreams that ask for one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tls_cert: Option<String>,
+    /// A PEM file with the key to it. Default: the same file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tls_key: Option<String>,
+}
+
+/// An HTTP source.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct HttpSource {
+    /// `http://` or `https://`; may use `{position}` and parameters.
+    pub url: String,
+    /// The answer is an event stream (server-sent events). Each event is a record, `{"id", "event", "data"}`. A position
+    /// at `/id` is sent as `Last-Event-ID`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub events: bool,
+    /// Ask again so long after the end of each answer, such as `10s`; at least `1s`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub every: Option<Span>,
+    /// Headers of the request, such as `authorization`; may use `{position}` and parameters.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub headers: BTreeMap<String, Text>,
     /// A PEM file with further certificate authorities to trust.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls_ca: Option<String>,

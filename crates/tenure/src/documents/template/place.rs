@@ -27,7 +27,7 @@ impl Place {
             ["labels" | "codec" | "placement" | "supervision", ..]
             | ["params", _, "text"]
             | ["source", "readers"]
-            | ["source", _, "address" | "tls"]
+            | ["source", _, "address" | "tls" | "events" | "every"]
             | ["source", _, "keepalive", "every"]
             | ["source", _, "hello", _, "expect", ..]
             | ["source", _, "answers", _, "to", ..]

@@ -1,16 +1,18 @@
 //! What is wrong with a document's source.
 
+use std::collections::BTreeMap;
+
 use super::{Complaints, check_pointer};
 use crate::flow::spec::{
-    Codec, Document, Hello, KEEPALIVE_MIN, Keepalive, Source, Span, Step, Talk, Text, WebSocket, leading, placeholders,
+    Codec, Document, EVERY_MIN, Hello, Keepalive, Source, Span, Step, Talk, Text, leading, placeholders,
 };
 
 impl Document {
     pub(super) fn check_source(&self, wrong: &mut Complaints) {
-        let Source { tcp, websocket, exec, readers: _ } = &self.source;
-        let given = usize::from(tcp.is_some()) + usize::from(websocket.is_some()) + usize::from(exec.is_some());
+        let Source { tcp, websocket, http, exec, readers: _ } = &self.source;
+        let given = self.source.kinds().count();
         if given != 1 {
-            wrong.add("source", format!("give exactly one of tcp, websocket and exec; {given} were given"));
+            wrong.add("source", format!("give exactly one of tcp, websocket, http and exec; {given} were given"));
         }
         if let Some(tcp) = tcp {
             if !is_host_port(&tcp.address) {
@@ -29,11 +31,21 @@ impl Document {
             }
         }
         if let Some(ws) = websocket {
-            self.check_url(&ws.url, wrong);
+            self.check_url("source.websocket.url", "ws", &ws.url, wrong);
             self.check_template("source.websocket.url", &ws.url, wrong);
             check_own_certificate("source.websocket", ws.tls_cert.as_ref(), ws.tls_key.as_ref(), wrong);
             self.check_talk("source.websocket", wrong);
-            self.check_headers(ws, wrong);
+            self.check_headers("source.websocket", &ws.headers, wrong);
+            if ws.subprotocol.as_ref().is_some_and(|name| !name.bytes().all(|b| b.is_ascii_graphic())) {
+                wrong.add("source.websocket.subprotocol", "is not the name of a subprotocol");
+            }
+        }
+        if let Some(http) = http {
+            self.check_url("source.http.url", "http", &http.url, wrong);
+            self.check_template("source.http.url", &http.url, wrong);
+            check_own_certificate("source.http", http.tls_cert.as_ref(), http.tls_key.as_ref(), wrong);
+            self.check_headers("source.http", &http.headers, wrong);
+            http.every.into_iter().for_each(|every| check_every("source.http.every".to_owned(), every, wrong));
         }
         if let Some(exec) = exec {
             if exec.name.is_empty() || !exec.name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_' || b == b'-') {
@@ -46,14 +58,14 @@ impl Document {
     }
 
     /// A `{ text: }` or a secret that begins a URL is that beginning. A secret one is judged when it is dialed.
-    fn check_url(&self, url: &str, wrong: &mut Complaints) {
+    pub(super) fn check_url(&self, path: &str, scheme: &str, url: &str, wrong: &mut Complaints) {
         let (path, url) = match leading(url).and_then(|(name, _)| self.params.get_key_value(name)) {
             Some((_, Text::Secret(_))) => return,
             Some((name, Text::Literal { text })) => (format!("params.{name}"), text.as_str()),
-            Some((_, Text::Plain(_))) | None => ("source.websocket.url".to_owned(), url),
+            Some((_, Text::Plain(_))) | None => (path.to_owned(), url),
         };
-        if !(url.starts_with("ws://") || url.starts_with("wss://")) {
-            wrong.add(&path, format!("{url:?} must start with ws:// or wss://"));
+        if !url.strip_prefix(scheme).is_some_and(|rest| rest.starts_with("://") || rest.starts_with("s://")) {
+            wrong.add(&path, format!("{url:?} must start with {scheme}:// or {scheme}s://"));
         }
         if !has_good_port(url) {
             wrong.add(path, format!("{url:?} has a port that there cannot be"));
@@ -77,10 +89,7 @@ impl Document {
         }
         if let Some(Keepalive { every, send }) = keepalive {
             self.check_template(&format!("{source}.keepalive.send"), send.as_deref().unwrap_or_default(), wrong);
-            if every.0 < KEEPALIVE_MIN {
-                let message = format!("{every} is too often; it must be at least {}", Span(KEEPALIVE_MIN));
-                wrong.add(format!("{source}.keepalive.every"), message);
-            }
+            check_every(format!("{source}.keepalive.every"), *every, wrong);
         }
         for (at, answer) in answers.iter().enumerate() {
             let path = format!("{source}.answers.{at}");
@@ -92,9 +101,9 @@ impl Document {
         }
     }
 
-    fn check_headers(&self, ws: &WebSocket, wrong: &mut Complaints) {
-        for (name, value) in &ws.headers {
-            let path = format!("source.websocket.headers.{name}");
+    pub(super) fn check_headers(&self, owner: &str, headers: &BTreeMap<String, Text>, wrong: &mut Complaints) {
+        for (name, value) in headers {
+            let path = format!("{owner}.headers.{name}");
             let is_token = |b: u8| b.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&b);
             if name.is_empty() || !name.bytes().all(is_token) {
                 wrong.add(&path, "is not the name of a header");
@@ -103,7 +112,13 @@ impl Document {
             if matches!(&*lower, "host" | "connection" | "upgrade" | "content-length")
                 || lower.starts_with("sec-websocket-")
             {
-                wrong.add(&path, "belongs to the WebSocket itself; a subprotocol is asked for by `subprotocol`");
+                let why = match owner {
+                    "source.websocket" => {
+                        "belongs to the WebSocket itself; a subprotocol is asked for by `subprotocol`"
+                    }
+                    _ => "belongs to the connection itself",
+                };
+                wrong.add(&path, why);
             }
             if let Text::Plain(value) = value {
                 self.check_template(&path, value, wrong);
@@ -111,9 +126,6 @@ impl Document {
                     wrong.add(&path, "holds a line break");
                 }
             }
-        }
-        if ws.subprotocol.as_ref().is_some_and(|name| !name.bytes().all(|b| b.is_ascii_graphic())) {
-            wrong.add("source.websocket.subprotocol", "is not the name of a subprotocol");
         }
     }
 
@@ -128,6 +140,12 @@ impl Document {
                 );
             }
         }
+    }
+}
+
+fn check_every(path: String, every: Span, wrong: &mut Complaints) {
+    if every.0 < EVERY_MIN {
+        wrong.add(path, format!("{every} is too often; it must be at least {}", Span(EVERY_MIN)));
     }
 }
 

@@ -1,0 +1,160 @@
+//! Server-sent events as lines of JSON: pure, and the same lines whatever the cuts between reads.
+
+use std::time::Duration;
+
+use serde::de::IgnoredAny;
+
+/// A server's `retry` is heeded up to this.
+const RETRY_MAX: Duration = Duration::from_secs(3600);
+
+/// An event stream, as far as it was read. An event without its blank line is none.
+#[derive(Default)]
+pub(super) struct Events {
+    /// So many bytes of a line and of an event are kept; its record is then too long, and is set aside.
+    most: usize,
+    /// False where positions rise: an event with the id of the one before would be dropped as its repetition.
+    inherits_id: bool,
+    line: Vec<u8>,
+    has_begun: bool,
+    after_cr: bool,
+    id: Vec<u8>,
+    kind: Vec<u8>,
+    data: Vec<u8>,
+    /// The pause that the server asks for before the next request.
+    pub(super) retry: Duration,
+}
+
+impl Events {
+    /// `last_id` is for events without one; none if they are to have none.
+    pub(super) fn new(max_line: usize, last_id: Option<&str>) -> Events {
+        Events {
+            most: max_line + 16,
+            inherits_id: last_id.is_some(),
+            id: last_id.unwrap_or_default().into(),
+            ..Events::default()
+        }
+    }
+
+    /// Gives each event that these bytes complete, as a line.
+    pub(super) fn read(&mut self, mut bytes: &[u8], take: &mut dyn FnMut(&[u8])) {
+        while let [first, rest @ ..] = bytes {
+            if std::mem::take(&mut self.after_cr) && *first == b'\n' {
+                bytes = rest;
+                continue;
+            }
+            let end = memchr::memchr2(b'\r', b'\n', bytes);
+            append(&mut self.line, &bytes[..end.unwrap_or(bytes.len())], self.most);
+            let Some(end) = end else { return };
+            (self.after_cr, bytes) = (bytes[end] == b'\r', &bytes[end + 1..]);
+            let line = std::mem::take(&mut self.line);
+            let line = line.strip_prefix("\u{feff}".as_bytes()).filter(|_| !self.has_begun).unwrap_or(&line);
+            self.has_begun = true;
+            if line.is_empty() { self.dispatch(take) } else { self.field(line) }
+        }
+    }
+
+    /// A comment is a field without a name.
+    fn field(&mut self, line: &[u8]) {
+        let (name, value) = memchr::memchr(b':', line).map_or((line, &[][..]), |at| (&line[..at], &line[at + 1..]));
+        let value = value.strip_prefix(b" ").unwrap_or(value);
+        match name {
+            b"data" => [value, b"\n"].into_iter().for_each(|part| append(&mut self.data, part, self.most)),
+            b"event" => self.kind = value.to_vec(),
+            b"id" if !value.contains(&0) => self.id = value.to_vec(),
+            b"retry" => {
+                let millis = String::from_utf8_lossy(value).parse();
+                self.retry = millis.map_or(self.retry, Duration::from_millis).min(RETRY_MAX);
+            }
+            _ => (),
+        }
+    }
+
+    fn dispatch(&mut self, take: &mut dyn FnMut(&[u8])) {
+        let (kind, mut data) = (std::mem::take(&mut self.kind), std::mem::take(&mut self.data));
+        if data.pop().is_some() {
+            let mut record = br#"{"id":"#.to_vec();
+            if self.id.is_empty() {
+                record.extend(b"null")
+            } else {
+                quote(&self.id, &mut record)
+            }
+            record.extend(br#","event":"#);
+            quote(if kind.is_empty() { b"message" } else { &kind }, &mut record);
+            record.extend(br#","data":"#);
+            match serde_json::from_slice::<IgnoredAny>(&data) {
+                // JSON has line breaks between its parts only.
+                Ok(_) => record.extend(data.iter().map(|byte| if *byte == b'\n' { b' ' } else { *byte })),
+                Err(_) => quote(&data, &mut record),
+            }
+            record.extend(b"}\n");
+            take(&record);
+        }
+        if !self.inherits_id {
+            self.id.clear();
+        }
+    }
+}
+
+fn append(to: &mut Vec<u8>, bytes: &[u8], most: usize) {
+    to.extend(&bytes[..bytes.len().min(most - to.len())]);
+}
+
+/// Byte by byte, so that what is not UTF-8 reaches the codec, which sets it aside as it came.
+fn quote(text: &[u8], out: &mut Vec<u8>) {
+    out.push(b'"');
+    for byte in text {
+        match byte {
+            b'"' | b'\\' => out.extend([b'\\', *byte]),
+            b'\n' => out.extend(b"\\n"),
+            0..0x20 => out.extend(format!("\\u{byte:04x}").bytes()),
+            _ => out.push(*byte),
+        }
+    }
+    out.push(b'"');
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn records(stream: &str, piece: usize, last_id: Option<&str>) -> Vec<String> {
+        let (mut events, mut all) = (Events::new(100, last_id), Vec::new());
+        let mut take = |record: &[u8]| all.push(String::from_utf8_lossy(record).trim_end().to_owned());
+        stream.as_bytes().chunks(piece).for_each(|bytes| events.read(bytes, &mut take));
+        all
+    }
+
+    #[test]
+    fn events_are_records_with_any_line_ending_and_comments_and_an_unfinished_one_are_none() {
+        let stream =
+            "\u{feff}data\n\n: hi\n\nid:7\nevent: trade\ndata: {\"p\":\ndata: 1.50}\n\ndata:  a\"\ndata:b\n\ndata: 8\n";
+        let wanted = [
+            r#"{"id":"6","event":"message","data":""}"#,
+            r#"{"id":"7","event":"trade","data":{"p": 1.50}}"#,
+            r#"{"id":"7","event":"message","data":" a\"\nb"}"#,
+        ];
+        for ending in ["\n", "\r", "\r\n"] {
+            assert_eq!(records(&stream.replace('\n', ending), 1, Some("6")), wanted, "{ending:?}");
+        }
+        assert!(records(stream, 1, None)[2].starts_with(r#"{"id":null,"#));
+    }
+
+    #[test]
+    fn an_event_that_is_too_long_stays_too_long_and_small() {
+        for long in [format!("data: {}\n", "1".repeat(9999)), "data: 1\n".repeat(9999)] {
+            let found = records(&format!("{long}\ndata: 2\n\n"), 7, None);
+            assert!((101..300).contains(&found[0].len()) && found[1].ends_with(":2}"), "{found:?}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn any_stream_gives_json_and_its_cuts_change_nothing(stream in "(data:|id:|event:|[\r\n]|[\r\n\"\\\\ 1,{}\t\0ü]){0,40}", piece in 1..9_usize) {
+            let whole = records(&stream, 999, Some(""));
+            prop_assert!(whole.iter().all(|record| serde_json::from_str::<serde_json::Value>(record).is_ok()), "{whole:?}");
+            prop_assert_eq!(records(&stream, piece, Some("")), whole);
+        }
+    }
+}

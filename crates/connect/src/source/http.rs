@@ -1,0 +1,207 @@
+//! A GET whose answer is the feed.
+
+mod answer;
+
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use bytes::Bytes;
+use hyper::{
+    HeaderMap, Request, Response, StatusCode, Uri,
+    header::{
+        ACCEPT, ACCEPT_ENCODING, AUTHORIZATION, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE,
+        HeaderName, HeaderValue, LOCATION, RETRY_AFTER, TRANSFER_ENCODING,
+    },
+};
+use percent_encoding::percent_decode_str;
+use tenure_core::flow::{
+    Reason,
+    reason::Code,
+    spec::{Codec, Document, HttpSource, PositionOrder},
+};
+use url::Url;
+
+use self::answer::{Answer, Framing};
+use super::{
+    End, Source,
+    conversation::{Names, max_line},
+    events::Events,
+    refusal::{Refusal, WORDS_MAX, WORDS_WITHIN},
+    request,
+    secrets::Secrets,
+    tls::{Files, Trust},
+    upstreams::Call,
+};
+use crate::{
+    http::{HttpBody, HttpClient},
+    reach::Reach,
+};
+
+const REDIRECTS_MAX: usize = 5;
+const EVENT_STREAM: &str = "text/event-stream";
+
+/// A request, everything filled in.
+pub(super) struct Get<'d> {
+    document: &'d Document,
+    http: &'d HttpSource,
+    uri: Uri,
+    /// `host:port`.
+    pub(super) address: String,
+    /// What any server is told.
+    public: HeaderMap,
+    /// What only the server of the flow's own URL is.
+    private: HeaderMap,
+    last_id: &'d str,
+}
+
+impl<'d> Get<'d> {
+    pub(super) fn new(
+        document: &'d Document,
+        http: &'d HttpSource,
+        names: &'d Names,
+        secrets: &Secrets,
+    ) -> Result<Get<'d>, Reason> {
+        let unusable =
+            |why: &dyn std::fmt::Display| Reason::new(Code::SourceFailed, format!("the source's url: {why}"));
+        let uri = request::uri(document, &http.url, |name| names.value(name)).map_err(|error| unusable(&error))?;
+        let address = request::address(&uri).ok_or_else(|| unusable(&"it names no host"))?;
+        let last_id = if document.resumes_by_event_id() { &names.position } else { "" };
+        let accept = if http.events { EVENT_STREAM } else { "*/*" };
+        let public = [
+            (ACCEPT, accept),
+            (ACCEPT_ENCODING, "identity"),
+            (CACHE_CONTROL, "no-cache"),
+            (HeaderName::from_static("last-event-id"), last_id),
+        ];
+        let public = header_map(public.into_iter().filter(|(_, value)| !value.is_empty()))?;
+        let written = request::headers(&http.headers, names, secrets)?;
+        let private = header_map(basic(&uri).map(|user| (AUTHORIZATION.to_string(), user)).into_iter().chain(written))?;
+        Ok(Get { document, http, uri, address, public, private, last_id })
+    }
+
+    /// Asks, and judges the head of the answer.
+    pub(super) async fn open(&self, trust: Trust, call: Call) -> Result<Box<dyn Source>, Reason> {
+        let answer = self.follow(trust).await;
+        if answer.as_ref().is_err_and(|reason| reason.code == Code::SourceClosed) {
+            call.was_closed();
+        }
+        let (head, mut body) = answer?.into_parts();
+        let header = |name| head.headers.get(name).and_then(|value| value.to_str().ok());
+        let is_polled = self.http.every.is_some();
+        let framing = match head.status {
+            StatusCode::OK => self.framing(&head.headers)?,
+            StatusCode::NO_CONTENT if self.http.events && !is_polled => {
+                return Err(Reason {
+                    code: Code::SourceEnded,
+                    ..self.failed("answered 204, which means: do not come back")
+                });
+            }
+            StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED => Framing::Lines,
+            status => {
+                let (status, phrase) = (status.as_u16(), status.canonical_reason().unwrap_or_default());
+                let refusal = Refusal { status, phrase, retry_after: header(RETRY_AFTER), location: header(LOCATION) };
+                refusal.heed(&call, &self.document.id);
+                return Err(
+                    self.failed(&format!("answered {}", refusal.words(body.beginning(WORDS_MAX, WORDS_WITHIN).await)))
+                );
+            }
+        };
+        // A proxy may end a stream properly in the middle of a line.
+        let is_whole = header(CONTENT_LENGTH).is_some() || is_polled && header(TRANSFER_ENCODING).is_some();
+        let (end, place) = (if is_whole { End::Record } else { End::Closed }, request::shown(&self.http.url));
+        Ok(Box::new(Answer { body, framing, end, place, call, has_ended: false }))
+    }
+
+    /// The first answer that is no redirect. Once that has left the flow's server, it goes without headers and certificate.
+    async fn follow(&self, trust: Trust) -> Result<Response<HttpBody>, Reason> {
+        let mut client = HttpClient { reach: Reach::Anywhere, trust };
+        let (mut uri, mut is_own) = (self.uri.clone(), true);
+        for _ in 0..=REDIRECTS_MAX {
+            let (mut request, mut files) =
+                (Request::new(Bytes::new()), Files { ca: self.http.tls_ca.clone(), ..Files::default() });
+            (*request.uri_mut(), *request.headers_mut()) = (uri.clone(), self.public.clone());
+            if is_own {
+                request.headers_mut().extend(self.private.clone());
+                (files.certificate, files.key) = (self.http.tls_cert.clone(), self.http.tls_key.clone());
+            }
+            let answer = client.send_with(request, files).await?;
+            let Some(next) = redirect(&uri, &answer) else { return Ok(answer) };
+            if request::is_secure(&uri) && !request::is_secure(&next) {
+                return Err(self.failed("redirects from https to http, which is not followed"));
+            }
+            is_own &= is_same_server(&uri, &next);
+            if !is_own && self.document.source.has_position_in_a_header() {
+                return Err(self.failed(
+                    "redirects to another server, which would not get the header with the position; name that server",
+                ));
+            }
+            if !is_own {
+                client.reach = Reach::redirected_by(answer.body().server);
+            }
+            uri = next;
+        }
+        Err(self.failed(&format!("redirects more than {REDIRECTS_MAX} times")))
+    }
+
+    /// How the body is read, if it is what the flow expects.
+    fn framing(&self, headers: &HeaderMap) -> Result<Framing, Reason> {
+        let header = |name| Some(headers.get(name)?.to_str().ok()?.split(';').next()?.trim().to_ascii_lowercase());
+        if let Some(encoding) =
+            header(CONTENT_ENCODING).filter(|it| ["gzip", "deflate", "br", "zstd"].contains(&it.as_str()))
+        {
+            return Err(self
+                .failed(&format!("answers with {encoding}, which is not unpacked; let a command (`exec`) fetch it")));
+        }
+        let (codec, kind) =
+            (&self.document.codec, header(CONTENT_TYPE).unwrap_or_else(|| "no content type".to_owned()));
+        let (most, wants_json) = (max_line(codec) as usize, matches!(codec, Codec::Ndjson(_)));
+        let ends = self.http.every.is_some() || headers.contains_key(CONTENT_LENGTH);
+        match (self.http.events, kind == EVENT_STREAM) {
+            (true, true) => {
+                let rises = codec.position().is_some_and(|it| it.order() == PositionOrder::Increasing);
+                let inherited = Some(self.last_id).filter(|_| !(rises && self.document.resumes_by_event_id()));
+                Ok(Framing::Events(Events::new(most, inherited)))
+            }
+            (true, false) => Err(self.failed(&format!("answers with {kind}, and `events` needs {EVENT_STREAM}"))),
+            (false, true) if wants_json => {
+                Err(self.failed("answers with an event stream; give the source `events: true`"))
+            }
+            (false, _) if wants_json && ends && (kind.ends_with("/json") || kind.ends_with("+json")) => {
+                Ok(Framing::Message { gathered: Vec::new(), most })
+            }
+            (false, _) => Ok(Framing::Lines),
+        }
+    }
+
+    fn failed(&self, what: &str) -> Reason {
+        Reason::new(Code::SourceFailed, format!("{} {what}", request::shown(&self.http.url)))
+    }
+}
+
+/// Of a name that comes twice the last value counts.
+fn header_map(all: impl Iterator<Item = (impl AsRef<str>, impl AsRef<str>)>) -> Result<HeaderMap, Reason> {
+    let mut headers = HeaderMap::new();
+    for (name, value) in all {
+        let (name, value) = (name.as_ref(), HeaderValue::from_bytes(value.as_ref().as_bytes()));
+        let unfit = || Reason::new(Code::SourceFailed, format!("the header {name} would hold a control character"));
+        headers.insert(HeaderName::try_from(name).map_err(|_| unfit())?, value.map_err(|_| unfit())?);
+    }
+    Ok(headers)
+}
+
+/// The authorization of `user:password@` in a URL.
+fn basic(uri: &Uri) -> Option<String> {
+    let (user, _) = uri.authority()?.as_str().rsplit_once('@')?;
+    let pair: Vec<u8> = percent_decode_str(user).chain((!user.contains(':')).then_some(b':')).collect();
+    Some(format!("Basic {}", BASE64_STANDARD.encode(pair)))
+}
+
+fn redirect(from: &Uri, answer: &Response<HttpBody>) -> Option<Uri> {
+    let location =
+        answer.headers().get(LOCATION).filter(|_| matches!(answer.status().as_u16(), 301..=303 | 307 | 308))?;
+    Url::parse(&from.to_string()).ok()?.join(&String::from_utf8_lossy(location.as_bytes())).ok()?.as_str().parse().ok()
+}
+
+/// The same host and port; from the usual port of http to that of https, too.
+fn is_same_server(from: &Uri, to: &Uri) -> bool {
+    let address = |uri| request::address(uri).unwrap_or_default().to_ascii_lowercase();
+    address(from) == address(to) || from.port().is_none() && to.port().is_none() && from.host() == to.host()
+}

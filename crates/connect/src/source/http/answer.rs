@@ -1,0 +1,92 @@
+//! The body of an answer, as a feed.
+
+use std::{
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use serde::de::IgnoredAny;
+use tenure_core::flow::{Reason, reason::Code};
+
+use crate::{
+    http::HttpBody,
+    source::{Chunk, End, Source, events::Events, upstreams::Call},
+};
+
+pub(super) struct Answer {
+    pub(super) body: HttpBody,
+    pub(super) framing: Framing,
+    /// What the proper end of the body means for a last line without a line break.
+    pub(super) end: End,
+    /// Its URL for people.
+    pub(super) place: String,
+    pub(super) call: Call,
+    pub(super) has_ended: bool,
+}
+
+/// Where the body's records end.
+pub(super) enum Framing {
+    Lines,
+    Events(Events),
+    /// It may be one JSON value of many lines. What is longer than a record has to be lines.
+    Message {
+        gathered: Vec<u8>,
+        most: usize,
+    },
+}
+
+impl Source for Answer {
+    fn poll_next(&mut self, cx: &mut Context<'_>, take: &mut dyn FnMut(Chunk<'_>)) -> Poll<Result<(), Reason>> {
+        let detail = match ready!(self.body.poll_next(cx)) {
+            Ok(Some(bytes)) => {
+                self.call.hears();
+                let read = self.framing.read(&bytes, &mut |bytes| take(Chunk { bytes, end: End::Open }));
+                return Poll::Ready(
+                    read.map_err(|why| Reason::new(Code::SourceFailed, format!("{} {why}", self.place))),
+                );
+            }
+            Ok(None) => {
+                self.has_ended = true;
+                take(match &self.framing {
+                    Framing::Message { gathered, .. } => Chunk { bytes: gathered, end: End::Record },
+                    Framing::Lines | Framing::Events(_) => Chunk { bytes: &[], end: self.end },
+                });
+                format!("{} ended its answer; `every` is for answers that are meant to end", self.place)
+            }
+            Err(why) => {
+                self.call.was_closed();
+                format!("{}: {why}", self.place)
+            }
+        };
+        Poll::Ready(Err(Reason::new(Code::SourceClosed, detail)))
+    }
+
+    fn again_after(&self) -> Option<Duration> {
+        self.has_ended.then_some(if let Framing::Events(events) = &self.framing {
+            events.retry
+        } else {
+            Duration::ZERO
+        })
+    }
+}
+
+impl Framing {
+    fn read(&mut self, bytes: &[u8], take: &mut dyn FnMut(&[u8])) -> Result<(), String> {
+        match self {
+            Framing::Lines => take(bytes),
+            Framing::Events(events) => events.read(bytes, take),
+            Framing::Message { gathered, most } => {
+                gathered.extend(bytes);
+                if gathered.len() > *most {
+                    let first = memchr::memchr(b'\n', &gathered[..*most]).map(|end| &gathered[..end]);
+                    if first.is_none_or(|line| serde_json::from_slice::<IgnoredAny>(line).is_err()) {
+                        return Err(format!("answers with more than {most} bytes at once; raise the codec's max_line"));
+                    }
+                    take(gathered);
+                    *self = Framing::Lines;
+                }
+            }
+        }
+        Ok(())
+    }
+}
