@@ -22,6 +22,7 @@ const PARTS: &[&str] = &[
     "crates/fleet",
     "crates/testbed",
     "sim",
+    "sim/directors",
     "sim/embedded",
     "sim/journal",
     "sim/model",

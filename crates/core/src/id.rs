@@ -20,6 +20,11 @@ pub struct NodeName(Arc<str>);
 #[serde(try_from = "String", into = "String")]
 pub struct CatalogName(Arc<str>);
 
+/// The name under which a service advertises: `[a-z0-9][a-z0-9._-]{0,127}`. Cheap to clone.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct ServiceName(Arc<str>);
+
 /// One life of a node under one store lease: the revision that created its node record, so later
 /// sessions always compare greater.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
@@ -113,6 +118,7 @@ macro_rules! name {
 
 name!(FlowId, "flow id", 128);
 name!(NodeName, "node name", 63);
+name!(ServiceName, "service name", 128);
 name!(CatalogName, "catalog name", 63);
 
 impl fmt::Display for SessionId {

@@ -12,9 +12,11 @@
 //! 7. [`motion`]: how servers agree that a process is gone.
 //! 8. [`upstream`]: how fast connections to one host are opened.
 //! 9. [`catalog`]: how flows follow a list of feeds.
+//! 10. [`director`]: where services and flows are, without a store.
 
 pub mod calendar;
 pub mod catalog;
+pub mod director;
 pub mod flow;
 pub mod grant;
 pub mod session;

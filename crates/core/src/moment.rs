@@ -18,6 +18,12 @@ impl Moment {
         Moment(self.0.saturating_add(span.as_millis() as u64))
     }
 
+    /// The moment that much earlier, or the clock's first.
+    #[must_use]
+    pub fn before(self, span: Duration) -> Moment {
+        Moment(self.0.saturating_sub(span.as_millis() as u64))
+    }
+
     /// How long ago `earlier` was; zero if it is still to come.
     pub fn since(self, earlier: Moment) -> Duration {
         Duration::from_millis(self.0.saturating_sub(earlier.0))

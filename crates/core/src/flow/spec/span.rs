@@ -9,7 +9,7 @@ use serde::{
 };
 
 /// A span of time as people write it: `500ms`, `30s`, `5m`, `2h`.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, JsonSchema)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, JsonSchema)]
 #[serde(into = "String")]
 #[schemars(with = "String")]
 pub struct Span(pub Duration);

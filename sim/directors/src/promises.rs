@@ -1,0 +1,93 @@
+//! What must hold: at every moment, and once there is peace.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tenure_core::{
+    director::{Ad, Choice, Director, Withheld},
+    id::ServiceName,
+};
+
+use crate::world::{Service, World};
+
+/// An error names the promise, and how it was broken.
+pub(crate) type Verdict = Result<(), String>;
+
+pub(crate) fn holds(promise: &str, is_kept: bool, about: impl std::fmt::Debug) -> Verdict {
+    if is_kept { Ok(()) } else { Err(format!("{promise}: {about:?}")) }
+}
+
+/// What each life of a director knew at the last look.
+#[derive(Default)]
+pub(crate) struct Watch {
+    ads: BTreeMap<(u64, ServiceName), Ad>,
+    directors: BTreeMap<u64, usize>,
+}
+
+impl Watch {
+    /// What no fault excuses.
+    pub(crate) fn look(&mut self, world: &World) -> Verdict {
+        for (life, director) in world.directors() {
+            let known = director.directors(world.now).count();
+            holds("no_director_is_forgotten", self.directors.insert(life, known) <= Some(known), known)?;
+            for (name, record) in director.ads() {
+                let before = self.ads.entry((life, name.clone())).or_insert_with(|| record.ad.clone());
+                if *before != record.ad {
+                    holds("newer_stays", *before < record.ad, (&before, &record.ad))?;
+                    before.clone_from(&record.ad);
+                }
+                let heard = world.heard[&(name.clone(), record.ad.url.clone())];
+                let is_offered = director.withheld(world.now, name).is_none();
+                holds("the_silent_are_not_offered", !is_offered || world.now.since(heard) <= record.ad.ttl.0, name)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The ad that a director has heard under that name within its time.
+pub(crate) fn heard<'d>(world: &World, director: &'d Director, name: &ServiceName) -> Option<&'d Ad> {
+    let (_, record) = director.ads().find(|(known, _)| *known == name)?;
+    (world.now.since(record.heard) <= record.ad.ttl.0).then_some(&record.ad)
+}
+
+/// The services that live and have their names to themselves.
+fn undisputed(world: &World) -> impl Iterator<Item = &Service> {
+    let is_alone =
+        |it: &Service| world.services.iter().filter(|other| other.is_alive && other.name == it.name).count() == 1;
+    world.services.iter().filter(move |it| it.is_alive && is_alone(it))
+}
+
+/// Every director sends clients to each service that lives, or names its downtime.
+pub(crate) fn all_answer_for_all(promise: &str, world: &World) -> Verdict {
+    for (_, director) in world.directors() {
+        for Service { name, ad, .. } in undisputed(world) {
+            let held = heard(world, director, name);
+            holds(promise, held.is_some_and(|held| held.serves == ad.serves), (ad, held))?;
+            let paths = ad.serves.iter().map(|path| director.choose(world.now, &format!("{path}/a")));
+            for choice in paths.chain(ad.flows.keys().map(|flow| director.holder(world.now, flow))) {
+                let is_down = matches!(director.withheld(world.now, name), Some(Withheld::Downtime(..)));
+                let is_found = matches!(&choice, Choice::Found(all) if all[0].1.url == ad.url);
+                holds(promise, is_found != is_down, (ad, choice))?;
+            }
+        }
+    }
+    Ok(())
+}
+
+pub(crate) fn nobody_is_denied(world: &World) -> Verdict {
+    undisputed(world).flat_map(|service| &service.ad.serves).try_for_each(|path| {
+        let denies = |(_, director): (_, &Director)| director.choose(world.now, &path.to_string()) == Choice::Nowhere;
+        holds("no_404_for_the_living", !world.directors().any(denies), path)
+    })
+}
+
+/// Every director knows every other, and the downtimes as they were last set.
+pub(crate) fn all_agree(world: &World, down: &BTreeSet<ServiceName>) -> Verdict {
+    world.directors().try_for_each(|(_, director)| {
+        let known = Vec::from_iter(director.directors(world.now));
+        holds("directors_find_each_other", known.len() == world.hosts.len(), known)?;
+        let lasting = director.downtimes(world.now).into_iter().filter(|it| it.left_ms > 0);
+        let lasting: BTreeSet<ServiceName> = lasting.map(|it| it.service).collect();
+        holds("downtimes_are_known", lasting == *down, (lasting, down))
+    })
+}

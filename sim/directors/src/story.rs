@@ -1,0 +1,189 @@
+//! One run: chaos, then peace, a change, restarts, and a peace in which directors reach their neighbours only.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use tenure_core::{id::ServiceName, moment::Moment, token::Token};
+
+use crate::{
+    promises::{Verdict, Watch, all_agree, all_answer_for_all, heard, holds, nobody_is_denied},
+    world::{Caller, Network, World, only, url},
+};
+
+/// The first two share a name, and those below [`PLAIN`] say neither instance nor generation.
+const SERVICES: usize = 10;
+const PLAIN: [usize; 2] = [0, 5];
+/// A rival's `ttl`, and two rounds of calls.
+const HEALS_WITHIN: u64 = 60_000;
+
+struct Story {
+    world: World,
+    watch: Watch,
+    /// The services that people want taken out.
+    down: BTreeSet<ServiceName>,
+    plain: usize,
+}
+
+/// Runs one seed.
+///
+/// # Errors
+/// The promise that was broken, and how.
+pub fn run(seed: u64) -> Result<(), String> {
+    let mut world = World::new(seed, 2 + seed as usize % 4, SERVICES);
+    world.services[1].name = world.services[0].name.clone();
+    let plain = PLAIN[world.dice.below(2) as usize];
+    let mut story = Story { world, watch: Watch::default(), down: BTreeSet::new(), plain };
+    (0..SERVICES).for_each(|service| story.restart(service));
+    for _ in 0..20 + story.below(40) {
+        let calm = 1 + story.below(12_000);
+        story.pass(calm as u64)?;
+        story.strike();
+    }
+    story.peace()?;
+    story.restarts()?;
+    story.in_a_line()
+}
+
+/// Requests and bytes a second between so many directors.
+pub fn at_rest(directors: usize, services: usize) -> (u64, u64) {
+    let mut world = World::new(0, directors, services);
+    world.run_for(30_000);
+    world.network.traffic = Some((0, 0));
+    world.run_for(30_000);
+    world.network.traffic.map(|(requests, bytes)| (requests / 30, bytes / 30)).unwrap_or_default()
+}
+
+impl Story {
+    fn below(&mut self, end: usize) -> usize {
+        self.world.dice.below(end as u64) as usize
+    }
+
+    fn pass(&mut self, span: u64) -> Verdict {
+        (0..span).step_by(1000).try_for_each(|done| {
+            self.world.run_for((span - done).min(1000));
+            self.watch.look(&self.world)
+        })
+    }
+
+    fn strike(&mut self) {
+        let hosts = self.world.hosts.len();
+        let (host, other, service) = (self.below(hosts), self.below(hosts), self.below(SERVICES));
+        match self.below(15) {
+            0 => self.world.kill(host),
+            1 | 2 => self.world.start(host),
+            3 => _ = self.world.network.cuts.insert((Caller::Director(host), other)),
+            4 => _ = self.world.network.cuts.insert((Caller::Service(service), host)),
+            5 => self.world.network.cuts.clear(),
+            6 => self.world.network.trouble = self.below(300) as u64,
+            7 => self.world.hosts[host].frozen_until = Moment(self.world.now.0 + self.below(60_000) as u64),
+            8 => self.world.services[service].is_alive = false,
+            9 => self.restart(service),
+            10 | 11 => self.change(service, other > 0),
+            12 => [0, 1].into_iter().for_each(|rival| self.change(rival, other > 0)),
+            _ => self.set_downtime(host, service % 4),
+        }
+    }
+
+    /// At another address, with a clock that is up to an hour off.
+    fn restart(&mut self, service: usize) {
+        let (instance, started) = (self.world.dice.roll(), self.world.now.0 + self.below(7_200_000) as u64);
+        let it = &mut self.world.services[service];
+        (it.is_alive, it.ad.url) = (true, url("service", instance));
+        if service >= self.plain {
+            (it.ad.instance, it.ad.started, it.ad.generation) = (instance.to_string(), started, 1);
+        }
+        self.world.advertise(service);
+    }
+
+    /// It serves another path and takes the one flow over, or it withdraws.
+    fn change(&mut self, service: usize, offers: bool) {
+        let (now, flow) = (self.world.now.0, "flow".parse().expect("an id"));
+        // The former holder says so with its next call.
+        for (n, it) in
+            self.world.services.iter_mut().enumerate().filter(|(n, it)| *n == service || !it.ad.flows.is_empty())
+        {
+            it.ad.flows.clear();
+            it.ad.generation += u64::from(n >= self.plain);
+        }
+        let ad = &mut self.world.services[service].ad;
+        ad.serves = if offers { only(&format!("/data/{service}/{now}")) } else { BTreeSet::new() };
+        ad.flows.extend(offers.then_some((flow, Token::first(1, now))));
+        self.world.advertise(service);
+    }
+
+    /// Begins or ends one.
+    fn set_downtime(&mut self, host: usize, service: usize) {
+        let (now, name) = (self.world.now, self.world.services[service].name.clone());
+        if let Some(director) = &mut self.world.hosts[host].director {
+            let begins = !self.down.remove(&name) && self.down.insert(name.clone());
+            director.set_downtime(now, name, Duration::from_secs(7200) * u32::from(begins), String::new(), now.0);
+        }
+    }
+
+    fn peace(&mut self) -> Verdict {
+        self.world.network = Network::default();
+        for host in 0..self.world.hosts.len() {
+            self.world.hosts[host].frozen_until = Moment(0);
+            if self.world.hosts[host].director.is_none() {
+                self.world.start(host);
+            }
+        }
+        self.restart(SERVICES - 1);
+        self.pass(HEALS_WITHIN)?;
+        all_answer_for_all("any_answers_for_all", &self.world)?;
+        self.one_has_the_name()?;
+        self.news_spread(2_000)?;
+        self.change(SERVICES - 2, true);
+        self.pass(2_000)
+    }
+
+    /// The first director alone is told of a change and of a downtime.
+    fn news_spread(&mut self, within: u64) -> Verdict {
+        self.world.services[SERVICES - 1].knows = [0].into();
+        self.change(SERVICES - 1, true);
+        self.set_downtime(0, 3);
+        self.pass(within)?;
+        all_answer_for_all("news_spread_in_time", &self.world)?;
+        all_agree(&self.world, &self.down)
+    }
+
+    fn one_has_the_name(&mut self) -> Verdict {
+        let mut offered = BTreeSet::new();
+        for _ in 0..12 {
+            self.pass(1000)?;
+            let (world, name) = (&self.world, &self.world.services[0].name);
+            offered.extend(world.directors().map(|(_, it)| heard(world, it, name).map(|ad| ad.url.clone())));
+        }
+        let lives = self.world.services[..2].iter().any(|rival| rival.is_alive);
+        holds("one_has_the_name", offered.len() == 1 && offered.contains(&None) != lives, offered)
+    }
+
+    fn restarts(&mut self) -> Verdict {
+        for host in 0..self.world.hosts.len() {
+            self.world.start(host);
+            self.pass(200)?;
+            all_answer_for_all("a_restart_hurts_nobody", &self.world)?;
+        }
+        self.news_spread(2_000)?;
+        (0..self.world.hosts.len()).for_each(|host| self.world.start(host));
+        for _ in 0..11 {
+            nobody_is_denied(&self.world)?;
+            self.pass(1000)?;
+        }
+        all_answer_for_all("complete_after_a_round", &self.world)?;
+        all_agree(&self.world, &self.down)
+    }
+
+    /// Each service reaches one director, and each director its neighbours.
+    fn in_a_line(&mut self) -> Verdict {
+        let hosts = self.world.hosts.len();
+        for to in 0..hosts {
+            let far = (0..hosts).filter(|from| from.abs_diff(to) > 1).map(Caller::Director);
+            let others = (0..SERVICES).filter(|n| (SERVICES - 1 - n) % hosts != to).map(Caller::Service);
+            self.world.network.cuts.extend(far.chain(others).map(|from| (from, to)));
+        }
+        self.world.services.iter_mut().for_each(|service| service.knows.extend(0..hosts));
+        self.pass(HEALS_WITHIN)?;
+        self.one_has_the_name()?;
+        self.news_spread(hosts as u64 * 1000)
+    }
+}
