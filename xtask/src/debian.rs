@@ -25,7 +25,7 @@ pub(crate) fn ensure_packages() -> Result<(), Failed> {
         missing.push("chromium");
     }
     // Chaos gives each machine a network of its own. Only root may, and whoever may not goes on without.
-    missing.extend(["curl", "openssl"].into_iter().filter(|program| !on_path(program)));
+    missing.extend(["curl", "openssl", "python3"].into_iter().filter(|program| !on_path(program)));
     if is_root() && !on_path("ip") {
         missing.push("iproute2");
     }

@@ -55,11 +55,16 @@ impl NodePlan {
     /// Starts it. It dies with the thread that calls this, so call it from one that lives as long
     /// as the node should: never from a short-lived helper thread.
     pub fn start(&self) -> io::Result<NodeProcess> {
+        self.start_with(self.arguments())
+    }
+
+    /// The same with another command than `up`, such as a director's.
+    pub fn start_with(&self, arguments: Vec<OsString>) -> io::Result<NodeProcess> {
         let log = File::options().create(true).append(true).open(&self.log)?;
         let mut command = Command::new(&self.program);
         command
             .args(["demo", "--child-of", &std::process::id().to_string(), "--"])
-            .args(self.arguments())
+            .args(arguments)
             .envs(self.env.iter().map(|(key, value)| (key, value)))
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)

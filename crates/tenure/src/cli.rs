@@ -7,6 +7,7 @@ mod check;
 mod client;
 mod cluster;
 mod completions;
+mod director;
 mod events;
 mod explain;
 mod failure;
@@ -97,6 +98,9 @@ enum Command {
     /// Look at the cluster as a whole.
     #[command(subcommand)]
     Cluster(cluster::Cluster),
+    /// Start a director, which sends clients to services and flows; look at what directors know.
+    #[command(visible_alias = "directors", after_help = director::EXAMPLES)]
+    Director(director::Director),
     /// Make a token for calling the API from other machines.
     #[command(after_help = token::EXAMPLES)]
     Token(token::Token),
@@ -169,6 +173,7 @@ fn perform(cli: Cli) -> Result<ExitCode, Failure> {
         Command::Catalog(catalog) => done(asking(&ask, async |client| catalog.run(client).await)),
         Command::Node(node) => done(asking(&ask, async |client| node.run(client).await)),
         Command::Cluster(cluster) => done(asking(&ask, async |client| cluster.run(client).await)),
+        Command::Director(director) => director.run(&ask),
         Command::Token(token) => done(token.run()),
         Command::Proxy(proxy) => done(threads()?.block_on(proxy.run(&ask))),
         Command::Health => done(asking(&ask, async |client| health::run(client).await)),

@@ -1,6 +1,7 @@
 //! What a node is told at start: flags, then `TENURE_<NAME>` variables, then `tenure.toml`, then
 //! defaults. [`RawConfig`] is as given; [`Config`] can only be right.
 
+mod director;
 mod ecs;
 mod file;
 mod name;
@@ -17,10 +18,11 @@ use std::{
 use clap::ValueEnum;
 use serde::Deserialize;
 use tenure_connect::disk::Disk;
-use tenure_core::{flow::spec::Span, id::NodeName, session::Timing, upstream::Limit};
+use tenure_core::{director::BaseUrl, flow::spec::Span, id::NodeName, session::Timing, upstream::Limit};
 
 use self::raw::LABEL;
 pub use self::{
+    director::{DIRECTOR, DirectorConfig, RawDirector},
     raw::{RawConfig, RawExec},
     store::{DatabaseKind, DynamoDbStore, JournalDatabase, PostgresStore, StoreKind, schema},
 };
@@ -83,6 +85,8 @@ pub struct Config {
     pub capacity: Option<u64>,
     /// Files or directories of flow documents that are applied at start.
     pub flows: Vec<String>,
+    /// Directors, and documents that list some.
+    pub directors: Vec<BaseUrl>,
     /// Where the cluster's secret is, if it has one.
     pub secret: Option<SecretSource>,
     /// Certificates that people made themselves.
@@ -256,6 +260,8 @@ impl RawConfig {
         if let Err(error) = tracing_subscriber::EnvFilter::try_new(&log) {
             wrong.push(format!("log: {log:?} is not a filter such as info or tenure=debug: {error}"));
         }
+        let directors = self.directors.iter().flatten().map(|url| BaseUrl::new(url)).collect::<Result<_, _>>();
+        let directors = noted(directors.map_err(|why| format!("directors: {why}")), Vec::new(), &mut wrong);
         let exec = commands(self.exec, &mut wrong);
         if !wrong.is_empty() {
             return Err(wrong);
@@ -280,6 +286,7 @@ impl RawConfig {
                 .iter()
                 .map(|path| at_home(path.as_ref()).display().to_string())
                 .collect(),
+            directors,
             secret,
             certificates,
             insecure,
@@ -325,6 +332,20 @@ impl Config {
         let own = (!self.api.ip().is_unspecified()).then(|| self.api.ip().to_string());
         let known = self.advertise.iter().cloned().chain(own);
         known.chain([rustix::system::uname().nodename().to_string_lossy().into_owned()]).collect()
+    }
+
+    /// True if callers of its API need TLS and a token.
+    pub fn is_protected(&self) -> bool {
+        self.secret.is_some() && !self.api_is_loopback() && !self.insecure
+    }
+
+    /// The URL that clients are sent to, for an API that was bound there.
+    ///
+    /// # Errors
+    /// The advertised host is none.
+    pub fn url(&self, bound: SocketAddr) -> Result<BaseUrl, String> {
+        let scheme = if self.is_protected() { "https" } else { "http" };
+        BaseUrl::new(&format!("{scheme}://{}", self.told(bound))).map_err(|why| format!("advertise: {why}"))
     }
 
     /// True if the API's address can be reached from this machine alone.

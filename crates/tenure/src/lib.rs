@@ -7,6 +7,7 @@ pub mod changes;
 pub mod cli;
 pub mod config;
 pub mod demo;
+pub mod director;
 pub mod documents;
 pub mod events;
 pub mod identity;

@@ -23,6 +23,14 @@ pub(super) enum Want {
 }
 
 impl NodeMachine {
+    /// The order by which this node has a flow to run, or to hand over.
+    pub fn held(&self, flow: &FlowId) -> Option<Arc<InboxOrder>> {
+        match self.want(flow) {
+            Want::Run(order, _) | Want::HandOver(order, _) => Some(order),
+            Want::Nothing { .. } | Want::Release(..) | Want::Conclude(..) => None,
+        }
+    }
+
     pub(super) fn want(&self, flow: &FlowId) -> Want {
         let Some((order, at)) = self.inbox.order(flow) else { return Want::Nothing { flush: false } };
         if self.session() != Some(order.assignment.session) {

@@ -9,7 +9,13 @@ use axum::{
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use tracing::{info, warn};
 
-use super::{backend::ApiSettings, guard::changes, listener::Way, problem::Problem};
+use super::{
+    backend::ApiSettings,
+    director::{ADS, SYNC},
+    guard::changes,
+    listener::Way,
+    problem::Problem,
+};
 use crate::identity::{
     Identity,
     access::{self, Access, AccessRole, Invalid},
@@ -32,7 +38,9 @@ pub(super) async fn shown(State(settings): State<ApiSettings>, mut request: Requ
     }
     match may(identity, protected, &request) {
         Ok(access) => {
-            if changes(request.method()) {
+            // Ads and questions come without a pause, and change nothing that lasts.
+            let is_routine = request.uri().path() == SYNC || request.uri().path().starts_with(ADS);
+            if changes(request.method()) && !is_routine {
                 let (method, path) = (request.method(), request.uri().path());
                 info!(caller = %access.name, %method, path, "a change is asked for");
             }
@@ -69,6 +77,14 @@ fn may(identity: &Identity, protected: bool, request: &Request) -> Result<Access
     if access.role == AccessRole::Read && changes(request.method()) {
         let detail = format!("the token {} may look, and change nothing", access.name);
         return Err(Problem::new(StatusCode::FORBIDDEN, "read_only_token", detail));
+    }
+    let path = request.uri().path();
+    let is_for_this = match access.advertises() {
+        Some((service, _)) => path.strip_prefix(ADS) == Some(&service),
+        None => (access.role == AccessRole::Director) == (path == SYNC),
+    };
+    if !is_for_this {
+        return Err(Problem::wrong_token(&access.name, path));
     }
     if identity.reminder.is_due(&access) {
         warn!(caller = %access.name, until = %access.until, "a token ends soon; `tenure token` makes another");

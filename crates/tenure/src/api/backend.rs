@@ -16,8 +16,9 @@ use tenure_core::{
     record::Cordon,
     release::Unread,
 };
+use tokio::sync::watch;
 
-use super::condition::IfMatch;
+use super::{condition::IfMatch, views::DirectorsView};
 use crate::{identity::Identity, read_model::ReadModel};
 
 /// What the API needs of a server.
@@ -312,4 +313,6 @@ pub struct ApiSettings {
     pub loopback_only: bool,
     /// The cluster's secret, if it has one: beyond loopback callers show a token that was signed with it.
     pub identity: Option<Arc<Identity>>,
+    /// The directors that a node advertises to.
+    pub directors: watch::Sender<DirectorsView>,
 }

@@ -28,9 +28,12 @@ pub(super) async fn locate(
     let id = flow_id(&id)?;
     let now = app.backend.now();
     let snapshot = app.backend.read_model().snapshot();
-    let view =
-        FlowView::of(&snapshot.flow(now, &id).ok_or_else(|| not_found(&id))?, now, app.backend.read_model().events());
-    let home = view.holder.as_ref().filter(|h| h.live).and_then(|h| h.api.clone().map(|api| (h.node.clone(), api)));
+    let flow = snapshot.flow(now, &id).ok_or_else(|| not_found(&id))?;
+    let view = FlowView::of(&flow, now, app.backend.read_model().events());
+    // Without a quorum no session ends, so the records go on naming the dead.
+    let is_silent = flow.held().is_some_and(|held| snapshot.statuses().is_silent(&held.node, held.session, now));
+    let holder = flow.holder.filter(|node| !node.suspected && !is_silent);
+    let home = view.line.node.clone().zip(holder.map(|node| node.api.clone()));
     let Some((node, api)) = home else {
         let why = view.line.reason.map(|r| format!(": {}", r.detail)).unwrap_or_default();
         let detail = format!("flow {id} has no home now; it is {}{why}", view.line.state);

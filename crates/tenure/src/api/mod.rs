@@ -8,6 +8,7 @@ mod cluster;
 mod dashboard;
 pub mod condition;
 pub mod backend;
+pub mod director;
 mod exposition;
 mod flows;
 mod guard;
@@ -120,6 +121,7 @@ pub fn router(backend: Arc<dyn Backend>, settings: ApiSettings) -> Router {
     let (router, _) = documented().split_for_parts();
     router
         .merge(dashboard::router())
+        .route("/v1/directors", director::known(&asked))
         .route("/metrics", get(health::metrics))
         .route("/openapi.json", get(openapi::answer))
         .fallback(unknown_path)

@@ -109,6 +109,12 @@ impl Problem {
         Problem::new(StatusCode::BAD_REQUEST, "bad_name", error.to_string())
     }
 
+    /// A token that is good for something else.
+    pub fn wrong_token(token: &str, wanted: &str) -> Problem {
+        Problem::new(StatusCode::FORBIDDEN, "wrong_token", format!("the token {token} is not for {wanted}"))
+            .hint("`tenure token --help` says which tokens there are")
+    }
+
     /// No server can be reached, or none takes writes.
     pub fn unavailable(detail: impl Into<String>) -> Problem {
         Problem::new(StatusCode::SERVICE_UNAVAILABLE, "cluster_unavailable", detail)

@@ -1,5 +1,5 @@
 //! The API of a node that does not know the cluster's state: every call goes to a server, in turn
-//! until one answers. Nothing is decided here and nothing is kept.
+//! until one answers. Nothing is decided here and nothing is kept. Where none does, it still tells of its own flows.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,22 +16,27 @@ use futures_util::future::BoxFuture;
 use prometheus_client::registry::Registry;
 use reqwest::RequestBuilder;
 use serde_json::json;
-use tenure_core::id::NodeName;
+use tenure_core::{
+    id::{FlowId, NodeName},
+    moment::Moment,
+};
 
 use super::{
     BODY_MAX, access,
     backend::ApiSettings,
-    dashboard,
+    dashboard, director,
     exposition::exposition,
     guard, health, openapi,
     problem::{PERHAPS, Problem},
     request, unknown_path,
+    views::{FlowView, LocateView},
 };
 
 use crate::identity::{
     access::Access,
     http::{NeighbourClients, innermost},
 };
+use crate::read_model::ReadModel;
 
 /// Where the servers' APIs answer (`host:port`), the most promising first.
 pub type Servers = Arc<dyn Fn() -> BoxFuture<'static, Vec<String>> + Send + Sync>;
@@ -42,8 +47,12 @@ pub struct Relay {
     servers: Servers,
     registry: Registry,
     ready: Readiness,
+    own: OwnFlows,
     neighbours: NeighbourClients,
 }
+
+/// What the node itself knows of a flow that it holds, and when.
+pub type OwnFlows = Arc<dyn Fn(FlowId) -> BoxFuture<'static, Option<(Moment, ReadModel)>> + Send + Sync>;
 
 /// Whether the node can do its work, and why not if it cannot.
 pub type Readiness = Arc<dyn Fn() -> Result<(), String> + Send + Sync>;
@@ -75,9 +84,10 @@ impl Relay {
         servers: Servers,
         registry: Registry,
         ready: Readiness,
+        own: OwnFlows,
         neighbours: NeighbourClients,
     ) -> Relay {
-        Relay { name, servers, registry, ready, neighbours }
+        Relay { name, servers, registry, ready, own, neighbours }
     }
 }
 
@@ -86,6 +96,7 @@ pub fn router(relay: Relay, settings: &ApiSettings) -> Router {
     Router::new()
         .merge(dashboard::router())
         .route("/v1/{*rest}", any(forward))
+        .route("/v1/directors", director::known(settings))
         .route("/healthz", get(health::alive))
         .route("/readyz", get(ready))
         .route("/metrics", get(metrics))
@@ -108,12 +119,27 @@ async fn metrics(State(relay): State<Arc<Relay>>, headers: HeaderMap) -> Respons
     exposition(&headers, &[&relay.registry])
 }
 
+const OWN_WORD_AFTER: Duration = Duration::from_secs(2);
+
 async fn forward(State(relay): State<Arc<Relay>>, request: Request) -> Response {
     if request.headers().contains_key(RELAYED) {
         let detail = format!("{} is no server; the call was relayed to it by mistake", relay.name);
         return Problem::unavailable(detail).into_response();
     }
-    relay.forward(request).await.unwrap_or_else(IntoResponse::into_response)
+    let path = Some(request.uri().path().to_owned()).filter(|_| request.method() == Method::GET);
+    // Servers that are frozen take long to fail.
+    let meanwhile = async {
+        tokio::time::sleep(OWN_WORD_AFTER).await;
+        relay.own_word(path.clone()).await
+    };
+    let forwarded = tokio::select! {
+        forwarded = relay.forward(request) => forwarded,
+        Some(own) = meanwhile => return own,
+    };
+    match forwarded {
+        Ok(answer) if answer.status() != StatusCode::SERVICE_UNAVAILABLE => answer,
+        refused => relay.own_word(path).await.unwrap_or_else(|| refused.into_response()),
+    }
 }
 
 /// A body that can be sent again, or one that can be sent once.
@@ -123,6 +149,28 @@ enum Load {
 }
 
 impl Relay {
+    /// The answer to a question about a flow that runs here.
+    async fn own_word(&self, path: Option<String>) -> Option<Response> {
+        let (call, id) =
+            path.as_deref()?.rsplit_once('/').filter(|(call, _)| ["/v1/flows", "/v1/locate"].contains(call))?;
+        let id = FlowId::new(id).ok()?;
+        let (now, known) = (self.own)(id.clone()).await?;
+        let view = FlowView::of(&known.snapshot().flow(now, &id)?, now, known.events());
+        if call == "/v1/flows" {
+            return Some(Json(view).into_response());
+        }
+        let found = LocateView {
+            id: view.line.id,
+            node: self.name.to_string(),
+            api: view.holder?.api?,
+            token: view.line.token?,
+        };
+        Some(
+            (StatusCode::TEMPORARY_REDIRECT, [(header::LOCATION, format!("/v1/flows/{id}"))], Json(found))
+                .into_response(),
+        )
+    }
+
     async fn forward(&self, request: Request) -> Result<Response, Problem> {
         let (parts, body) = request.into_parts();
         let length = parts.headers.get(header::CONTENT_LENGTH).and_then(|v| v.to_str().ok()?.parse::<usize>().ok());

@@ -48,9 +48,13 @@ pub(super) fn node_name(given: &str) -> Result<NodeName, Problem> {
 
 /// A whole body of ordinary length.
 pub(super) async fn body(body: Body) -> Result<Bytes, Problem> {
-    axum::body::to_bytes(body, BODY_MAX).await.map_err(|error| {
+    body_up_to(body, BODY_MAX).await
+}
+
+pub(super) async fn body_up_to(body: Body, limit: usize) -> Result<Bytes, Problem> {
+    axum::body::to_bytes(body, limit).await.map_err(|error| {
         let too_long = std::error::Error::source(&error).is_some_and(|e| e.to_string().contains("length limit"));
-        if too_long { Problem::too_large(BODY_MAX) } else { broken(&error) }
+        if too_long { Problem::too_large(limit) } else { broken(&error) }
     })
 }
 

@@ -653,7 +653,14 @@ fn worker(servers: Vec<String>) -> Front {
     });
     let registry = prometheus_client::registry::Registry::default();
     let neighbours = NeighbourClients::new("w1", None).unwrap();
-    Front::Relay(Box::new(Relay::new(NodeName::new("w1").unwrap(), servers, registry, Arc::new(|| Ok(())), neighbours)))
+    Front::Relay(Box::new(Relay::new(
+        NodeName::new("w1").unwrap(),
+        servers,
+        registry,
+        Arc::new(|| Ok(())),
+        Arc::new(|_| Box::pin(async { None })),
+        neighbours,
+    )))
 }
 
 #[tokio::test]

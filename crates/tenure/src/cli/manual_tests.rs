@@ -18,6 +18,7 @@ const PAGES: &[&str] = &[
     "docs/operating.md",
     "docs/flows.md",
     "docs/catalog.md",
+    "docs/directors.md",
     "docs/failover.md",
     "docs/hosts.md",
     "docs/stores.md",

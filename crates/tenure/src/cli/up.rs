@@ -1,4 +1,4 @@
-//! `tenure up`: a node.
+//! `tenure up` and `tenure director up`: a process that goes on.
 
 use std::{io, process::ExitCode, sync::mpsc, thread, time::Duration};
 
@@ -9,9 +9,9 @@ use super::{
     format::Format,
 };
 use crate::{
-    config::{Config, LogFormat, RawConfig},
+    config::{Config, LogFormat, RawConfig, RawDirector},
     documents::Gathered,
-    runtime::{self, stderr},
+    runtime::{self, error::StartError, stderr},
 };
 
 pub(super) const EXAMPLES: &str = "\
@@ -42,10 +42,7 @@ const LAST_LINES: Duration = Duration::from_secs(1);
 pub(super) fn run(raw: RawConfig, format: Format) -> Result<ExitCode, Failure> {
     let config = match raw.with_file().and_then(RawConfig::on_this_host) {
         Ok(config) => config,
-        Err(complaints) => {
-            complaints.iter().for_each(|complaint| error(complaint));
-            return Ok(ExitCode::from(2));
-        }
+        Err(complaints) => return Ok(refuse(&complaints)),
     };
     let flows = Gathered::from_paths(&config.flows)?;
     if !flows.mistakes.is_empty() {
@@ -53,17 +50,35 @@ pub(super) fn run(raw: RawConfig, format: Format) -> Result<ExitCode, Failure> {
     }
     log(&config);
     config.warnings.iter().for_each(|warning| warn!("{warning}"));
-    let in_json = config.log_format == LogFormat::Json;
-    let ended = runtime::up::run(config, flows);
+    Ok(end(config.log_format, runtime::up::run(config, flows), format))
+}
+
+/// The same for a director.
+pub(super) fn director(raw: RawDirector, directors: Vec<String>, format: Format) -> Result<ExitCode, Failure> {
+    let config = match raw.check(directors) {
+        Ok(config) => config,
+        Err(complaints) => return Ok(refuse(&complaints)),
+    };
+    log(&config.process);
+    Ok(end(config.process.log_format, super::threads()?.block_on(crate::director::up::run(config)), format))
+}
+
+fn refuse(complaints: &[String]) -> ExitCode {
+    complaints.iter().for_each(|complaint| error(complaint));
+    ExitCode::from(2)
+}
+
+fn end(log: LogFormat, ended: Result<(), StartError>, format: Format) -> ExitCode {
+    let in_json = log == LogFormat::Json;
     if let (Err(fault), true) = (&ended, in_json) {
         stderr::say(Level::ERROR, fault);
     }
     stderr::settle(LAST_LINES);
-    Ok(match ended {
+    match ended {
         Ok(()) => ExitCode::SUCCESS,
         Err(_) if in_json => ExitCode::FAILURE,
         Err(fault) => report(Failure::failed(fault.to_string()), format),
-    })
+    }
 }
 
 /// Whoever starts a node again when it has ended must not wait for whoever reads its last words.

@@ -68,6 +68,9 @@ pub struct RawConfig {
     /// Apply these flow documents at start (files or directories).
     #[arg(long, env = "TENURE_FLOWS", value_name = "FILE", num_args = 1.., value_delimiter = ',')]
     pub flows: Option<Vec<String>>,
+    /// Tell these directors which flows run here; a URL with a path is a document that lists some.
+    #[arg(long, env = "TENURE_DIRECTORS", value_name = "URL", num_args = 1.., value_delimiter = ',')]
+    pub directors: Option<Vec<String>>,
     /// Read the secret that all nodes of the cluster share from this file; or give it in TENURE_SECRET.
     #[arg(long, env = "TENURE_SECRET_FILE", value_name = "FILE")]
     pub secret_file: Option<PathBuf>,
@@ -142,12 +145,7 @@ impl RawConfig {
     /// # Errors
     /// What is wrong with the file, each with `file:line:column`.
     pub fn with_file(mut self) -> Result<RawConfig, Vec<String>> {
-        self.secret = match std::env::var(VARIABLE) {
-            Ok(text) if text.trim().is_empty() => None,
-            Ok(text) => Some(Secrets::parse(&text)),
-            Err(VarError::NotUnicode(_)) => Some(Err("it is no text".to_owned())),
-            Err(VarError::NotPresent) => None,
-        };
+        self = self.with_secret();
         let named = self.config.clone();
         let path = named.clone().unwrap_or_else(|| PathBuf::from(FILE));
         match std::fs::read_to_string(&path) {
@@ -155,6 +153,16 @@ impl RawConfig {
             Err(error) if named.is_none() && error.kind() == std::io::ErrorKind::NotFound => Ok(self),
             Err(error) => Err(vec![format!("{}: {error}", path.display())]),
         }
+    }
+
+    pub(super) fn with_secret(mut self) -> RawConfig {
+        self.secret = match std::env::var(VARIABLE) {
+            Ok(text) if text.trim().is_empty() => None,
+            Ok(text) => Some(Secrets::parse(&text)),
+            Err(VarError::NotUnicode(_)) => Some(Err("it is no text".to_owned())),
+            Err(VarError::NotPresent) => None,
+        };
+        self
     }
 
     /// Reads the text of a `tenure.toml`; `name` is what it is called in complaints.
@@ -182,6 +190,7 @@ impl RawConfig {
             label: self.label.or(file.label),
             capacity: self.capacity.or(file.capacity),
             flows: self.flows.or(file.flows),
+            directors: self.directors.or(file.directors),
             secret_file: self.secret_file.or(file.secret_file),
             secret: self.secret,
             tls_cert: self.tls_cert.or(file.tls_cert),

@@ -8,7 +8,7 @@ use std::{
 };
 
 use ring::hmac::{self, HMAC_SHA256, Key};
-use tenure_core::calendar;
+use tenure_core::{calendar, director::Prefix, id::ServiceName};
 
 use super::{
     authority::{Broken, derive, public_key},
@@ -26,6 +26,10 @@ pub enum AccessRole {
     Read,
     /// Change things, too.
     Admin,
+    /// Advertise one service to directors: see [`Access::to_advertise`].
+    Advertise,
+    /// Ask directors what is new, and so become one.
+    Director,
 }
 
 /// Who calls.
@@ -87,11 +91,26 @@ impl AccessRole {
         match self {
             AccessRole::Read => "read",
             AccessRole::Admin => "admin",
+            AccessRole::Advertise => "advertise",
+            AccessRole::Director => "director",
         }
     }
 }
 
 impl Access {
+    /// For that service, with those paths and all below them. They stand in its name, `files:/a:/b`, with `+` for a dot.
+    pub fn to_advertise(service: &ServiceName, paths: &[Prefix], until: String) -> Access {
+        let name = paths.iter().fold(service.to_string(), |name, path| format!("{name}:{path}"));
+        Access { role: AccessRole::Advertise, name: name.replace('.', "+"), until }
+    }
+
+    /// The service and the paths, if it may advertise these and do nothing else.
+    pub fn advertises(&self) -> Option<(String, Vec<Prefix>)> {
+        let name = (self.role == AccessRole::Advertise).then(|| self.name.replace('+', "."))?;
+        let mut parts = name.split(':');
+        Some((parts.next()?.to_owned(), parts.filter_map(|path| Prefix::new(path).ok()).collect()))
+    }
+
     fn said(&self) -> String {
         format!("{KIND}.{}.{}.{}", self.role.as_str(), self.name, self.until)
     }
@@ -129,7 +148,9 @@ impl Access {
     fn check_one(token: &str, secrets: &Secrets, today: &str) -> Result<Access, Invalid> {
         let parts: Vec<&str> = token.trim().split('.').collect();
         let [KIND, role, name, until, signature, _] = parts[..] else { return Err(Invalid::Malformed) };
-        let role = [AccessRole::Read, AccessRole::Admin].into_iter().find(|known| known.as_str() == role);
+        let role = [AccessRole::Read, AccessRole::Admin, AccessRole::Advertise, AccessRole::Director]
+            .into_iter()
+            .find(|known| known.as_str() == role);
         let (Some(role), Some(signature)) = (role, bytes(signature)) else { return Err(Invalid::Malformed) };
         let access = Access { role, name: name.to_owned(), until: until.to_owned() };
         let said = access.said();

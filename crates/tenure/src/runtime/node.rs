@@ -1,6 +1,7 @@
 //! The shell around the node machine: performs its effects and tells it what came of them.
 
 mod fences;
+mod queries;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -84,6 +85,7 @@ pub struct NodeHandle {
     status: watch::Receiver<NodeStatus>,
     lease: watch::Receiver<Option<LeaseId>>,
     committed: watch::Receiver<Revision>,
+    queries: mpsc::UnboundedSender<queries::Query>,
 }
 
 impl NodeHandle {
@@ -126,7 +128,9 @@ pub fn start(parts: NodeParts) -> NodeHandle {
     critical_task::spawn(&world, "the outbox", outbox);
     let inbox = inbox::start(&world, Arc::clone(&parts.store), &parts.name, parts.to_node.clone());
     let (committed_out, committed) = watch::channel(Revision(0));
-    let handle = NodeHandle { to_node: parts.to_node.clone(), status, lease: inbox.lease.subscribe(), committed };
+    let (queries, asked) = mpsc::unbounded_channel();
+    let handle =
+        NodeHandle { to_node: parts.to_node.clone(), status, lease: inbox.lease.subscribe(), committed, queries };
     let pulse = Watchdog::start(parts.pipelines.data());
     let shell = Shell {
         world: Arc::clone(&world),
@@ -147,7 +151,7 @@ pub fn start(parts: NodeParts) -> NodeHandle {
         status: status_out,
         committed: committed_out,
     };
-    critical_task::spawn(&world, "the node's loop", shell.run(parts.inputs));
+    critical_task::spawn(&world, "the node's loop", shell.run(parts.inputs, asked));
     handle
 }
 
@@ -172,7 +176,11 @@ struct Shell {
 }
 
 impl Shell {
-    async fn run(mut self, mut inputs: mpsc::UnboundedReceiver<Input>) {
+    async fn run(
+        mut self,
+        mut inputs: mpsc::UnboundedReceiver<Input>,
+        mut asked: mpsc::UnboundedReceiver<queries::Query>,
+    ) {
         let mut batch = Vec::new();
         loop {
             let tick = if self.machine.is_starting() { TICK_STARTING } else { TICK };
@@ -184,6 +192,9 @@ impl Shell {
             self.step(Input::Tick);
             self.reporter.look(self.world.now(), &self.machine, &self.pipelines, std::mem::take(&mut self.told));
             self.show();
+            while let Ok(query) = asked.try_recv() {
+                query(&mut self);
+            }
         }
     }
 

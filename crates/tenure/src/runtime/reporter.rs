@@ -182,7 +182,7 @@ impl Reporter {
         }
     }
 
-    fn flow_report(
+    pub(super) fn flow_report(
         &mut self,
         now: Moment,
         flow: FlowId,

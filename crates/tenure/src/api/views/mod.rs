@@ -3,6 +3,7 @@
 
 mod catalog;
 mod cluster;
+mod director;
 mod event;
 mod flow;
 mod node;
@@ -10,6 +11,7 @@ mod outcome;
 
 pub use catalog::*;
 pub use cluster::*;
+pub use director::*;
 pub use event::*;
 pub use flow::*;
 pub use node::*;

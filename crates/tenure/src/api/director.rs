@@ -1,0 +1,204 @@
+//! The API of a director. Everything outside of it is redirected.
+
+mod redirect;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    sync::Arc,
+    time::Duration,
+};
+
+use axum::{
+    Extension, Json, Router,
+    body::Body,
+    extract::State,
+    http::{HeaderMap, StatusCode, header},
+    middleware,
+    response::{IntoResponse, Response},
+    routing::{MethodRouter, any, get, post, put},
+};
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde_json::{Value, json};
+use tenure_core::{
+    director::{Ad, AdRecord, AdRefusal, DOWNTIME_MAX, Director},
+    flow::spec::Span,
+    id::ServiceName,
+};
+use tokio::net::TcpListener;
+
+use super::{
+    BODY_MAX, BULK_MAX, access,
+    backend::ApiSettings,
+    exposition::exposition,
+    guard, health,
+    listener::{Listener, Way},
+    problem::Problem,
+    request::{self, Path},
+    views::{AdView, AdsView, DirectorsView, DowntimeRequest},
+};
+use crate::{
+    director::{LiveDirector, now, time_of_day},
+    identity::access::Access,
+};
+
+/// Where directors ask each other.
+pub const SYNC: &str = "/v1/sync";
+/// Where services advertise, each under its name.
+pub const ADS: &str = "/v1/ads/";
+const REASON_MAX: usize = 1024;
+
+type Live = State<Arc<LiveDirector>>;
+
+/// Answers calls until the listener fails.
+///
+/// # Errors
+/// The listener's.
+pub async fn serve(port: TcpListener, director: Arc<LiveDirector>, settings: ApiSettings) -> io::Result<()> {
+    let listener = Listener::on(port, Duration::ZERO, settings.identity.clone().filter(|_| !settings.loopback_only))?;
+    let router = Router::new()
+        .route("/v1/directors", get(directors))
+        .route("/v1/ads", get(ads))
+        .route("/v1/ads/{name}", put(advertise))
+        .route("/v1/downtimes/{name}", put(downtime))
+        .route("/v1/locate/{id}", get(redirect::to_flow))
+        .route(SYNC, post(sync))
+        .route("/v1/{*rest}", any(async || unknown(StatusCode::NOT_FOUND, "path_not_found")))
+        .route("/healthz", get(health::alive))
+        .route("/readyz", get(ready))
+        .route("/metrics", get(metrics))
+        .method_not_allowed_fallback(async || unknown(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed"))
+        .route_layer(middleware::from_fn_with_state(settings.clone(), access::shown))
+        .route_layer(middleware::from_fn_with_state(settings.loopback_only, guard::who_asks))
+        .fallback(redirect::to_service)
+        .with_state(director);
+    axum::serve(listener, router.into_make_service_with_connect_info::<Way>()).await
+}
+
+/// `GET /v1/directors` of a node.
+pub(super) fn known<S: Clone + Send + Sync + 'static>(settings: &ApiSettings) -> MethodRouter<S> {
+    let directors = settings.directors.clone();
+    get(move || std::future::ready(Json(directors.borrow().clone())))
+}
+
+fn unknown(status: StatusCode, code: &str) -> Problem {
+    Problem::new(status, code, "this is a director, which has no such call")
+        .hint("it has GET /v1/directors, /v1/ads and /v1/locate/FLOW, and PUT /v1/ads/NAME and /v1/downtimes/NAME")
+}
+
+async fn directors(State(live): Live) -> Json<DirectorsView> {
+    Json(live.table().directors(now()).collect())
+}
+
+async fn ads(State(live): Live) -> Json<AdsView> {
+    let table = live.table();
+    let down: BTreeSet<_> =
+        table.downtimes(now()).into_iter().filter(|it| it.left_ms > 0).map(|it| it.service).collect();
+    let mut all: BTreeMap<_, _> = down.iter().map(|name| (name, None)).collect();
+    all.extend(table.ads().map(|(name, record)| (name, Some(record))));
+    Json(AdsView { ads: all.into_iter().map(|(name, record)| view(&table, name, record)).collect() })
+}
+
+fn view(table: &Director, name: &ServiceName, record: Option<&AdRecord>) -> AdView {
+    let (ad, (state, detail)) = (record.map(|it| &it.ad), table.withheld(now(), name).map(redirect::why).unzip());
+    AdView {
+        name: name.to_string(),
+        url: ad.map(|ad| ad.url.clone()),
+        serves: ad.iter().flat_map(|ad| &ad.serves).map(ToString::to_string).collect(),
+        flows: ad.map_or(0, |ad| ad.flows.len()),
+        heard_ms: record.map(|it| now().since(it.heard).as_millis() as u64),
+        state: state.unwrap_or(if ad.is_some_and(Ad::offers) { "offered" } else { "withdrawn" }).to_owned(),
+        detail,
+    }
+}
+
+async fn advertise(
+    State(live): Live,
+    caller: Option<Extension<Access>>,
+    Path(name): Path<ServiceName>,
+    body: Body,
+) -> Result<Json<DirectorsView>, Problem> {
+    let scope = caller.as_ref().and_then(|caller| caller.advertises());
+    // A node names all its flows.
+    let body = request::body_up_to(body, if scope.is_some() { BODY_MAX } else { BULK_MAX }).await?;
+    let fields: BTreeMap<String, IgnoredAny> = parsed(&body)?;
+    if let Some(strange) = fields.keys().find(|field| !Ad::FIELDS.contains(&field.as_str())) {
+        return Err(invalid(format!("an ad has no field {strange:?}; it has {}", Ad::FIELDS.join(", "))));
+    }
+    let ad: Ad = parsed(&body)?;
+    ad.check().map_err(invalid)?;
+    if let Some((service, paths)) = scope {
+        let beyond = ad.serves.iter().find(|path| !paths.iter().any(|own| path.is_below(own))).map(ToString::to_string);
+        if let Some(wanted) = beyond.or(ad.flows.keys().next().map(|flow| format!("the flow {flow}"))) {
+            return Err(Problem::wrong_token(&service, &wanted));
+        }
+    }
+    let mut table = live.table();
+    table.hear(now(), name.clone(), ad).map_err(|refusal| match refusal {
+        AdRefusal::NameTaken(url) => {
+            Problem::new(StatusCode::CONFLICT, "name_taken", format!("another process advertises {name}, at {url}"))
+                .hint(
+                    "choose another name, or go on calling: the name is free when the other one is silent for its ttl",
+                )
+        }
+        AdRefusal::Older(known) => Problem::new(
+            StatusCode::CONFLICT,
+            "older_ad",
+            format!("this instance has said something else under generation {known}"),
+        )
+        .hint("raise generation with each change, or leave it out"),
+        AdRefusal::Circles => invalid("url: it is a director's, and clients would go in circles".to_owned()),
+    })?;
+    Ok(Json(table.directors(now()).collect()))
+}
+
+async fn downtime(State(live): Live, Path(name): Path<ServiceName>, body: Body) -> Result<Json<AdView>, Problem> {
+    let DowntimeRequest { span, reason } = parsed(&request::body(body).await?)?;
+    if span.0 > DOWNTIME_MAX || reason.len() > REASON_MAX {
+        return Err(invalid(format!(
+            "a downtime lasts up to {}, and its reason has up to {REASON_MAX} bytes",
+            Span(DOWNTIME_MAX)
+        )));
+    }
+    live.table().set_downtime(now(), name.clone(), span.0, reason, time_of_day());
+    live.save().await.map_err(|why| {
+        Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "not_saved", why)
+            .changed("it holds, and other directors learn and keep it")
+    })?;
+    let table = live.table();
+    Ok(Json(view(&table, &name, table.ads().find(|(known, _)| **known == name).map(|(_, record)| record))))
+}
+
+async fn sync(State(live): Live, body: Body) -> Result<Response, Problem> {
+    let question = parsed(&request::body(body).await?)?;
+    let page = live.table().page(now(), question).ok_or_else(|| {
+        Problem::new(
+            StatusCode::CONFLICT,
+            "url_shared",
+            "two directors have one URL; give each its own with --advertise",
+        )
+    })?;
+    let page = serde_json::to_vec(&page).unwrap_or_default();
+    live.counters.pages.inc();
+    live.counters.page_bytes.inc_by(page.len() as u64);
+    Ok(([(header::CONTENT_TYPE, "application/json")], page).into_response())
+}
+
+/// It does not wait until it is settled: a balancer would keep away the ads that settle it.
+async fn ready(State(live): Live) -> Json<Value> {
+    Json(json!({ "ready": true, "settled": live.table().is_settled(now()) }))
+}
+
+async fn metrics(State(live): Live, headers: HeaderMap) -> Response {
+    exposition(&headers, &[&live.counters.beside(&live.table())])
+}
+
+/// Whatever the body is called: `curl -d` calls JSON a form.
+fn parsed<T: DeserializeOwned>(body: &[u8]) -> Result<T, Problem> {
+    serde_json::from_str(request::text(body)?.trim_start_matches('\u{feff}'))
+        .map_err(|error| invalid(format!("body: {error}")))
+}
+
+fn invalid(detail: String) -> Problem {
+    Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "invalid", detail)
+}

@@ -1,0 +1,144 @@
+//! `tenure director`: one of them, and what they know.
+
+use std::{process::ExitCode, time::Duration};
+
+use clap::{Args, Subcommand};
+use reqwest::Method;
+use tenure_core::{director::BaseUrl, flow::spec::Span};
+
+use super::{
+    Ask,
+    client::Client,
+    failure::{Failure, note},
+    format::Format,
+    show, threads, up,
+};
+use crate::{
+    api::views::{AdView, AdsView, DirectorsView, DowntimeRequest},
+    config::{DIRECTOR, RawDirector},
+    director::discovery::resolve,
+};
+
+pub(super) const EXAMPLES: &str = "\
+Examples:
+  tenure director up                           the first, on 127.0.0.1:7072
+  tenure director up --listen 127.0.0.1:7073 --directors http://127.0.0.1:7072
+  curl -X PUT http://127.0.0.1:7072/v1/ads/files-eu -d '{\"url\": \"http://127.0.0.1:9000\", \"serves\": [\"/data/eu\"]}'
+  curl -L http://127.0.0.1:7073/data/eu/a.csv
+  tenure director downtime files-eu --for 2h --reason \"new disks\"";
+
+/// A director that does not say within this that it lives is passed over.
+const PATIENCE: Duration = Duration::from_secs(3);
+
+#[derive(Args)]
+pub(super) struct Director {
+    /// Other directors, or the ones to ask, with commas between them; a URL with a path is a document that lists some.
+    #[arg(long, global = true, env = "TENURE_DIRECTORS", value_name = "URL", value_delimiter = ',')]
+    directors: Vec<String>,
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+#[derive(Subcommand)]
+enum Verb {
+    /// Start a director.
+    Up(Box<RawDirector>),
+    #[command(flatten)]
+    Call(Call),
+}
+
+#[derive(Subcommand)]
+enum Call {
+    /// The directors, and when each was last heard.
+    Ls,
+    /// The services, when each was last heard, and why one is not offered.
+    Ads,
+    /// Send no client to a service for a while.
+    Downtime {
+        /// The service's name.
+        service: String,
+        /// For how long from now, such as 2h.
+        #[arg(long = "for", value_name = "SPAN", required_unless_present = "end")]
+        span: Option<Span>,
+        /// What clients are told.
+        #[arg(long, value_name = "TEXT")]
+        reason: Option<String>,
+        /// End it now.
+        #[arg(long, conflicts_with_all = ["span", "reason"])]
+        end: bool,
+    },
+}
+
+impl Director {
+    pub(super) fn run(self, ask: &Ask) -> Result<ExitCode, Failure> {
+        match self.verb {
+            Verb::Up(raw) => up::director(*raw, self.directors, ask.output),
+            Verb::Call(call) => threads()?.block_on(async {
+                call.run(&first_that_answers(self.directors, ask.output).await?).await.map(|()| ExitCode::SUCCESS)
+            }),
+        }
+    }
+}
+
+async fn first_that_answers(mut given: Vec<String>, output: Format) -> Result<Client, Failure> {
+    given.extend(given.is_empty().then(|| format!("http://{DIRECTOR}")));
+    let mut silent = Vec::new();
+    for url in given {
+        let url = BaseUrl::new(&url).map_err(|why| Failure::Usage(format!("--directors: {why}")))?;
+        for director in resolve(&url).await.map_err(|why| silent.push(why)).unwrap_or_default() {
+            let client = Client::new(&Ask { server: Some(director.to_string()), output })?;
+            match client.request(Method::GET, &["healthz"], &[]).timeout(PATIENCE).send().await {
+                Ok(_) => return Ok(client),
+                Err(error) => silent.push(format!("{director}: {}", crate::identity::http::innermost(&error))),
+            }
+        }
+    }
+    let remedy = "start one with `tenure director up`, or name some with --directors";
+    Err(Failure::Unavailable(format!("no director answers: {}\n  {remedy}", silent.join("; "))))
+}
+
+impl Call {
+    async fn run(self, client: &Client) -> Result<(), Failure> {
+        match self {
+            Call::Ls => {
+                let all: DirectorsView = client.get(&["v1", "directors"], &[]).await?;
+                let mut table = show::table(&["DIRECTOR", "LAST HEARD"]);
+                table.add_rows(all.directors.iter().map(|it| [it.url.to_string(), ago(it.heard_ms)]));
+                if client.format == Format::Table {
+                    show::print(&table)
+                } else {
+                    show::list(client.format, &all, &all.directors)
+                }
+            }
+            Call::Ads => {
+                let all: AdsView = client.get(&["v1", "ads"], &[]).await?;
+                if client.format == Format::Table { tell(&all.ads) } else { show::list(client.format, &all, &all.ads) }
+            }
+            Call::Downtime { service, span, reason, end: _ } => {
+                let body =
+                    DowntimeRequest { span: span.unwrap_or(Span(Duration::ZERO)), reason: reason.unwrap_or_default() };
+                let ad: AdView =
+                    client.read(client.request(Method::PUT, &["v1", "downtimes", &service], &[]).json(&body)).await?;
+                if ad.url.is_none() {
+                    note(&format!("no service {service} is known; is the name right?"));
+                }
+                if client.format == Format::Table { tell(&[ad]) } else { show::json(client.format, &ad) }
+            }
+        }
+    }
+}
+
+fn tell(ads: &[AdView]) -> Result<(), Failure> {
+    let mut table = show::table(&["SERVICE", "STATE", "URL", "SERVES", "LAST HEARD", "WHY"]);
+    for AdView { name, url, serves, flows, heard_ms, state, detail } in ads {
+        let serves =
+            Vec::from_iter(serves.iter().cloned().chain((*flows > 0).then(|| show::count(*flows, "flow")))).join(" ");
+        let why = show::printable(detail.as_deref().unwrap_or_default());
+        table.add_row([name, state, &show::or_dash(url.as_ref()), &serves, &show::or_dash(heard_ms.map(ago)), &why]);
+    }
+    show::print(&table)
+}
+
+fn ago(millis: u64) -> String {
+    format!("{} ago", show::span(Duration::from_millis(millis)))
+}

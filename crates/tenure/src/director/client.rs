@@ -1,0 +1,70 @@
+//! Calls of directors, by nodes and by other directors.
+
+use std::{sync::Arc, time::Duration};
+
+use reqwest::Method;
+use serde::{Serialize, de::DeserializeOwned};
+use tenure_core::director::BaseUrl;
+
+use crate::{
+    api::problem::Problem,
+    config::Config,
+    identity::{
+        Identity,
+        access::{Access, AccessRole},
+        http::{NeighbourClients, innermost},
+    },
+    runtime::error::StartError,
+};
+
+/// A whole table is a few megabytes.
+const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+
+pub(super) struct DirectorClient {
+    clients: NeighbourClients,
+    access: Access,
+    /// A director that wants tokens believes nobody who has not shown the cluster's certificate.
+    needs_tls: bool,
+}
+
+impl DirectorClient {
+    pub(super) fn new(
+        config: &Config,
+        identity: Option<Arc<Identity>>,
+        role: AccessRole,
+    ) -> Result<DirectorClient, StartError> {
+        let clients =
+            NeighbourClients::new(config.name.as_str(), identity).map_err(|error| StartError(error.to_string()))?;
+        let access = Access { role, name: config.name.as_str().replace('.', "-"), until: String::new() };
+        Ok(DirectorClient { clients, access, needs_tls: role == AccessRole::Director && config.is_protected() })
+    }
+
+    pub(super) async fn call<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        director: &BaseUrl,
+        path: &str,
+        body: &impl Serialize,
+    ) -> Result<T, String> {
+        if self.needs_tls && !director.as_str().starts_with("https:") {
+            return Err("directors with a secret are called by https://".to_owned());
+        }
+        let call = self
+            .clients
+            .call(method, director.as_str(), path, Some(&self.access))
+            .map_err(|error| error.to_string())?;
+        let answer = call.json(body).timeout(ANSWER_WITHIN).send().await.map_err(|error| match innermost(&error) {
+            why if why.starts_with("invalid peer certificate") => {
+                format!("{why}; do both have the same TENURE_SECRET?")
+            }
+            why => why,
+        })?;
+        match answer.status() {
+            status if status.is_success() => answer.json().await.map_err(|error| innermost(&error)),
+            status => Err(answer
+                .json()
+                .await
+                .map_or_else(|_| format!("it answers {status}"), |it: Problem| it.detail.clone())),
+        }
+    }
+}

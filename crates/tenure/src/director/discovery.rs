@@ -1,0 +1,66 @@
+//! From `--directors` to directors: a URL with a path is a document that lists some.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use futures_util::future::join_all;
+use serde::Deserialize;
+use tenure_core::director::BaseUrl;
+use tokio::{sync::watch, time::sleep};
+use tracing::warn;
+
+use crate::{
+    api::views::DirectorView,
+    identity::http::{self, innermost},
+};
+
+const READ_EVERY: Duration = Duration::from_secs(60);
+/// While a document has never been read.
+const TRY_EVERY: Duration = Duration::from_secs(5);
+const READ_WITHIN: Duration = Duration::from_secs(5);
+
+/// Ours, or the metadata of a Pelican federation.
+#[derive(Deserialize)]
+struct Listing {
+    directors: Option<Vec<DirectorView>>,
+    director_advertise_endpoints: Option<Vec<BaseUrl>>,
+    director_endpoint: Option<String>,
+}
+
+/// The directors that one configured URL stands for.
+///
+/// # Errors
+/// It is a document, which cannot be read or lists nobody.
+pub async fn resolve(url: &BaseUrl) -> Result<Vec<BaseUrl>, String> {
+    if !url.has_path() {
+        return Ok(vec![url.clone()]);
+    }
+    let read = async {
+        let client = http::public().https_only(url.as_str().starts_with("https:")).timeout(READ_WITHIN).build()?;
+        client.get(url.as_str()).send().await?.error_for_status()?.json().await
+    };
+    let listing: Listing = read.await.map_err(|error| format!("{url} cannot be read: {}", innermost(&error)))?;
+    let ours = listing.directors.into_iter().flatten().map(|director| director.url);
+    let mut all: Vec<BaseUrl> = ours.chain(listing.director_advertise_endpoints.into_iter().flatten()).collect();
+    all.extend(listing.director_endpoint.filter(|_| all.is_empty()).and_then(|url| BaseUrl::new(&url).ok()));
+    if all.is_empty() {
+        Err(format!("{url} has neither `directors` nor `director_advertise_endpoints`"))
+    } else {
+        Ok(all)
+    }
+}
+
+/// The directors that these stand for, after each round of reads. A document that fails counts as it was last read.
+pub(super) fn follow(given: Vec<BaseUrl>) -> watch::Receiver<Vec<BaseUrl>> {
+    let (tell, told) = watch::channel(given.iter().filter(|url| !url.has_path()).cloned().collect());
+    tokio::spawn(async move {
+        let mut known = BTreeMap::new();
+        loop {
+            for (at, read) in join_all(given.iter().map(resolve)).await.into_iter().enumerate() {
+                known.extend(read.map(|urls| (at, urls)).map_err(|why| warn!("the list of directors: {why}")));
+            }
+            tell.send_replace(known.values().flatten().cloned().collect());
+            sleep(if known.len() < given.len() { TRY_EVERY } else { READ_EVERY }).await;
+        }
+    });
+    told
+}

@@ -1,0 +1,64 @@
+//! What a node can say of its own flows without any server. Its loop answers between two turns.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use tenure_core::{
+    cluster_state::{Fact, Stored},
+    id::{FlowId, Revision},
+    mirror::WatchEvent,
+    moment::Moment,
+    record::InboxOrder,
+    token::Token,
+};
+use tokio::sync::oneshot;
+
+use super::{NodeHandle, Shell};
+use crate::{read_model::ReadModel, status::NodeReport};
+
+pub(super) type Query = Box<dyn FnOnce(&mut Shell) + Send>;
+
+impl NodeHandle {
+    /// The flows that it holds. Their tokens are without the attempt, so a flow that fails again changes nothing.
+    pub async fn held_flows(&self) -> BTreeMap<FlowId, Token> {
+        let held = self.query(|Shell { machine, .. }| {
+            machine
+                .flows()
+                .keys()
+                .filter_map(|flow| Some((flow.clone(), machine.held(flow)?.assignment.token)))
+                .collect()
+        });
+        held.await.unwrap_or_default()
+    }
+
+    /// A read model of that one flow, if the node holds it.
+    pub fn own_flow(&self, flow: FlowId) -> impl Future<Output = Option<(Moment, ReadModel)>> + use<> {
+        let known = self.query(move |shell| shell.read_model_of(flow));
+        async { known.await.ok()? }
+    }
+
+    fn query<T: Send + 'static>(&self, ask: impl FnOnce(&mut Shell) -> T + Send + 'static) -> oneshot::Receiver<T> {
+        let (tell, told) = oneshot::channel();
+        drop(self.queries.send(Box::new(move |shell| drop(tell.send(ask(shell))))));
+        told
+    }
+}
+
+impl Shell {
+    fn read_model_of(&mut self, id: FlowId) -> Option<(Moment, ReadModel)> {
+        let InboxOrder { assignment, flow } = Arc::unwrap_or_clone(self.machine.held(&id)?);
+        let (now, at, session) = (self.world.now(), assignment.generation, assignment.session);
+        let facts = [
+            Fact::Node(self.name.clone(), Some(Stored::fresh(Arc::new(self.record.clone()), Revision(session.0)))),
+            Fact::Flow(id.clone(), Some(Stored::fresh(Arc::new(flow), at))),
+            Fact::Assignment(id.clone(), Some(Stored::fresh(Arc::new(assignment), at))),
+        ];
+        let known = ReadModel::default();
+        known.watched(
+            now,
+            [WatchEvent::Begin].into_iter().chain(facts.map(WatchEvent::Has)).chain([WatchEvent::Ready(at)]).collect(),
+        );
+        let flows = Vec::from_iter(self.reporter.flow_report(now, id, &self.machine, &self.pipelines, false));
+        known.reported(now, NodeReport { node: self.name.clone(), session, number: 1, complete: false, flows });
+        Some((now, known))
+    }
+}
