@@ -71,6 +71,7 @@ pub async fn serve(port: TcpListener, director: Arc<LiveDirector>, settings: Api
         .route_layer(middleware::from_fn_with_state(settings.clone(), access::shown))
         .route_layer(middleware::from_fn_with_state(settings.loopback_only, guard::who_asks))
         .fallback(redirect::to_service)
+        .layer(middleware::from_fn(guard::hears_out))
         .with_state(director);
     axum::serve(listener, router.into_make_service_with_connect_info::<Way>()).await
 }

@@ -1,13 +1,28 @@
 //! Who may ask, and how much they may send.
 
 use axum::{
+    body::HttpBody as _,
     extract::{Request, State},
-    http::{HeaderMap, Method, StatusCode, header},
+    http::{HeaderMap, Method, StatusCode, Version, header},
     middleware::Next,
     response::{IntoResponse, Response},
 };
 
-use super::{BODY_MAX, BULK_MAX, problem::Problem};
+use super::{BODY_MAX, BULK_MAX, problem::Problem, request};
+
+/// Over HTTP/2 an answer that overtakes its request resets the stream, and some releases of curl show that in its place.
+/// So a small body is waited for, even if the call is then refused or redirected.
+pub(super) async fn hears_out(request: Request, next: Next) -> Response {
+    const SMALL: u64 = 64 * 1024;
+    if request.version() != Version::HTTP_2 || !matches!(request.body().size_hint().exact(), Some(1..=SMALL)) {
+        return next.run(request).await;
+    }
+    let (head, body) = request.into_parts();
+    match request::body(body).await {
+        Ok(body) => next.run(Request::from_parts(head, body.into())).await,
+        Err(problem) => problem.into_response(),
+    }
+}
 
 /// Keeps web pages out. A page of anybody's can make a browser call a loopback address: under a
 /// name of its own that it points there (the `Host` tells), or across origins (the `Origin` tells).

@@ -87,7 +87,8 @@ pub async fn serve(listener: TcpListener, front: impl Future<Output = Front>, se
     let identity = settings.identity.clone().filter(|_| !settings.loopback_only);
     let listener = Listener::on(listener, settings.stop_within, identity)?;
     let behind = Arc::new(OnceLock::new());
-    let waiting = Router::new().fallback(answer).with_state(Arc::clone(&behind));
+    let waiting =
+        Router::new().fallback(answer).layer(middleware::from_fn(guard::hears_out)).with_state(Arc::clone(&behind));
     let found = async {
         let router = match front.await {
             Front::Server(backend) => router(backend, settings),
