@@ -10,18 +10,21 @@ use std::{
     time::Duration,
 };
 
+use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::{
-    Request, Response,
+    HeaderMap, Request, Response, Uri,
     body::{Body as _, Incoming},
     client::conn::http1,
-    header::{HOST, HeaderValue, USER_AGENT},
+    header::{HOST, HeaderName, HeaderValue, USER_AGENT},
 };
 use hyper_util::rt::TokioIo;
+use percent_encoding::percent_decode_str;
 use tenure_core::flow::{Reason, reason::Code};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
+    net::TcpStream,
     task::JoinSet,
     time::{Instant, timeout_at},
 };
@@ -73,31 +76,66 @@ impl HttpClient {
         mut request: Request<Bytes>,
         files: Files,
     ) -> Result<Response<HttpBody>, Reason> {
-        let unusable =
-            || Reason::new(Code::SourceFailed, "the URL must start with http:// or https://, and name a host");
-        let uri = request.uri().clone();
-        let (host, is_encrypted) = match (uri.host(), uri.scheme_str()) {
-            (Some(host), Some(scheme @ ("http" | "https"))) => (host, scheme == "https"),
-            _ => return Err(unusable()),
-        };
-        let address = format!("{host}:{}", uri.port_u16().unwrap_or(if is_encrypted { 443 } else { 80 }));
-        let named = HeaderValue::from_str(if uri.port().is_some() { &address } else { host });
-        request.headers_mut().insert(HOST, named.map_err(|_| unusable())?);
-        let agent = HeaderValue::from_static(concat!("tenure/", env!("CARGO_PKG_VERSION")));
-        request.headers_mut().entry(USER_AGENT).or_insert(agent);
-        let target = uri.query().map_or_else(|| uri.path().to_owned(), |query| format!("{}?{query}", uri.path()));
-        *request.uri_mut() = target.parse().map_err(|_| unusable())?;
-
-        let stream = dial_where(&address, |ip| self.reach.allows(ip, is_encrypted)).await?;
+        let to = addressed(&mut request)?;
+        let Destination { address, is_encrypted } = &to;
+        let stream = self.dial(&to).await?;
         let failed = |code, error: &dyn fmt::Display| Reason::new(code, format!("{address}: {error}"));
         let server = stream.peer_addr().map_err(|error| failed(Code::SourceClosed, &error))?.ip();
-        let answer = if is_encrypted {
-            exchange(self.trust.encrypt(files, &address, stream, || ()).await?, request, server).await
+        let answer = if *is_encrypted {
+            exchange(self.trust.encrypt(files, address, stream, || ()).await?, request, server).await
         } else {
             exchange(stream, request, server).await
         };
         answer.map_err(|error| failed(if error.is_parse() { Code::SourceFailed } else { Code::SourceClosed }, &error))
     }
+
+    pub(crate) async fn dial(&self, to: &Destination) -> Result<TcpStream, Reason> {
+        dial_where(&to.address, |ip| self.reach.allows(ip, to.is_encrypted)).await
+    }
+}
+
+/// Where a request goes.
+pub(crate) struct Destination {
+    /// `host:port`.
+    pub(crate) address: String,
+    pub(crate) is_encrypted: bool,
+}
+
+/// Takes the server out of a request's absolute URL, and leaves the request as it is sent.
+pub(crate) fn addressed(request: &mut Request<Bytes>) -> Result<Destination, Reason> {
+    let unusable = || Reason::new(Code::SourceFailed, "the URL must start with http:// or https://, and name a host");
+    let uri = request.uri().clone();
+    let (host, is_encrypted) = match (uri.host(), uri.scheme_str()) {
+        (Some(host), Some(scheme @ ("http" | "https"))) => (host, scheme == "https"),
+        _ => return Err(unusable()),
+    };
+    let address = format!("{host}:{}", uri.port_u16().unwrap_or(if is_encrypted { 443 } else { 80 }));
+    let named = HeaderValue::from_str(if uri.port().is_some() { &address } else { host });
+    request.headers_mut().insert(HOST, named.map_err(|_| unusable())?);
+    let agent = HeaderValue::from_static(concat!("tenure/", env!("CARGO_PKG_VERSION")));
+    request.headers_mut().entry(USER_AGENT).or_insert(agent);
+    let target = uri.query().map_or_else(|| uri.path().to_owned(), |query| format!("{}?{query}", uri.path()));
+    *request.uri_mut() = target.parse().map_err(|_| unusable())?;
+
+    Ok(Destination { address, is_encrypted })
+}
+
+/// Of a name that comes twice the last value counts.
+pub(crate) fn header_map(all: impl Iterator<Item = (impl AsRef<str>, impl AsRef<str>)>) -> Result<HeaderMap, Reason> {
+    let mut headers = HeaderMap::new();
+    for (name, value) in all {
+        let (name, value) = (name.as_ref(), HeaderValue::from_bytes(value.as_ref().as_bytes()));
+        let unfit = || Reason::new(Code::SourceFailed, format!("the header {name} would hold a control character"));
+        headers.insert(HeaderName::try_from(name).map_err(|_| unfit())?, value.map_err(|_| unfit())?);
+    }
+    Ok(headers)
+}
+
+/// The authorization of `user:password@` in a URL.
+pub(crate) fn basic(uri: &Uri) -> Option<String> {
+    let (user, _) = uri.authority()?.as_str().rsplit_once('@')?;
+    let pair: Vec<u8> = percent_decode_str(user).chain((!user.contains(':')).then_some(b':')).collect();
+    Some(format!("Basic {}", BASE64_STANDARD.encode(pair)))
 }
 
 async fn exchange<S>(stream: S, request: Request<Bytes>, server: IpAddr) -> hyper::Result<Response<HttpBody>>

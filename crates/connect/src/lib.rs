@@ -27,7 +27,7 @@ pub mod pipeline;
 pub mod reach;
 pub mod record;
 pub mod rows;
-mod secret;
+pub mod secret;
 pub mod sink;
 pub mod source;
 pub mod stop;

@@ -36,6 +36,11 @@ pub enum Reach {
 }
 
 impl Reach {
+    /// Of networks as a checked document has them.
+    pub fn public_and(networks: &[String]) -> Reach {
+        Reach::PublicAnd(networks.iter().filter_map(|network| network.parse().ok()).collect())
+    }
+
     /// Where a server at that address may send its clients: a public one not into private networks.
     pub fn redirected_by(server: IpAddr) -> Reach {
         let server = server.to_canonical();

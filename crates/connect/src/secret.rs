@@ -6,7 +6,7 @@ use tenure_core::flow::{Reason, reason::Code, spec::Secret};
 ///
 /// # Errors
 /// [`Code::SecretMissing`], naming the variable or the file and never a value.
-pub(crate) fn resolve(secret: &Secret) -> Result<String, Reason> {
+pub fn resolve(secret: &Secret) -> Result<String, Reason> {
     let missing = |detail: String| Reason::new(Code::SecretMissing, detail);
     let (place, value) = match secret {
         Secret::Env(name) => {
@@ -26,6 +26,12 @@ pub(crate) fn resolve(secret: &Secret) -> Result<String, Reason> {
         return Err(missing(format!("{place} is empty on this node")));
     }
     Ok(value.to_owned())
+}
+
+/// True if somebody shows that secret. Digests are compared, so the time that it takes tells nothing.
+pub fn is_same(shown: &str, secret: &str) -> bool {
+    let [shown, secret] = [shown, secret].map(|text| ring::digest::digest(&ring::digest::SHA256, text.as_bytes()));
+    shown.as_ref() == secret.as_ref()
 }
 
 #[cfg(test)]

@@ -16,6 +16,7 @@
 
 pub mod calendar;
 pub mod catalog;
+pub mod checkpoint;
 pub mod director;
 pub mod flow;
 pub mod grant;

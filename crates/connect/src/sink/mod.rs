@@ -5,6 +5,7 @@ pub mod committer;
 pub mod committer_task;
 pub mod registry;
 pub(crate) mod blocking;
+pub mod http;
 pub mod label;
 #[cfg(feature = "mongodb")]
 pub mod mongodb;
@@ -125,6 +126,17 @@ pub trait FlowSink: Send + Sync {
     /// Does ahead what can be done for a batch that waits for the one under way, so that the sink itself need
     /// not wait for it then. More records may join the batch afterwards.
     fn prepare(&self, _batch: &mut Batch) {}
+
+    /// The flow is told to stop, so no write waits for another try. True if the records that wait need not be written:
+    /// the next holder reads them again.
+    fn stops(&self) -> bool {
+        false
+    }
+
+    /// What is left to do after the last write of an attempt.
+    fn finish(&self) -> Option<BoxFuture<'static, ()>> {
+        None
+    }
 
     /// What a person should know about the sink while the flow runs: why it is slow, or what it cannot
     /// promise. Must not block.

@@ -5,7 +5,7 @@ use std::{
     collections::{BTreeMap, HashMap},
     hash::Hash,
     path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak},
     time::Duration,
 };
 
@@ -23,11 +23,18 @@ use tokio::runtime::Handle;
 #[cfg(feature = "mongodb")]
 use super::mongodb::MongoDbHub;
 use super::{
-    FlowSink, Hub, about, blocking::Opening, label::SinkLabel, postgres::PostgresHub, refusals::Refusals,
-    sqlite::SqliteHub, stdout::StdoutHub,
+    FlowSink, Hub, about,
+    blocking::Opening,
+    http::{Checkpoints, HttpReceiver, PushSink},
+    label::SinkLabel,
+    postgres::PostgresHub,
+    refusals::Refusals,
+    sqlite::SqliteHub,
+    stdout::StdoutHub,
 };
 use crate::{
     connectors::{Looked, SinkOpener},
+    source::tls::Trust,
     world::World,
 };
 
@@ -43,6 +50,8 @@ struct Registry {
     runtime: Handle,
     opening: Opening,
     refusals: Refusals,
+    trust: Trust,
+    checkpoints: OnceLock<Arc<dyn Checkpoints>>,
     /// Held while a hub starts, which may read files, so that no two start for one address.
     starting: Mutex<()>,
     /// Held for moments only: async threads take it too.
@@ -73,13 +82,20 @@ impl Sinks {
             runtime: Handle::current(),
             opening: Opening::default(),
             refusals: Refusals::default(),
+            trust: Trust::default(),
+            checkpoints: OnceLock::new(),
             starting: Mutex::default(),
             open: Mutex::default(),
         }))
     }
-}
 
-impl Sinks {
+    /// The same, with a place for the positions of sinks that keep none.
+    #[must_use]
+    pub fn with_checkpoints(self, checkpoints: Arc<dyn Checkpoints>) -> Sinks {
+        self.0.checkpoints.get_or_init(|| checkpoints);
+        self
+    }
+
     /// The flow's door to its sink, as [`SinkOpener::open`] gives it, on the caller's own thread: not to
     /// be called where others wait.
     ///
@@ -175,6 +191,13 @@ impl Registry {
             }
             #[cfg(not(feature = "mongodb"))]
             Sink::MongoDb(_) => return Err(super::without_mongodb()),
+            Sink::Http(sink) => {
+                let checkpoints = self.checkpoints.get().cloned();
+                let checkpoints = checkpoints
+                    .ok_or_else(|| Reason::new(Code::SinkRefuses, "only a node keeps the position of an http sink"))?;
+                let receiver = HttpReceiver::new(sink, &spec.codec, self.trust.clone(), Arc::clone(&self.world))?;
+                Arc::new(PushSink::new(spec, Box::new(receiver), checkpoints, Arc::clone(&self.world)))
+            }
             Sink::Stdout(_) => Arc::new(self.stdout().door()),
             Sink::Postgres(postgres) => {
                 let hub = self.postgres(postgres).map_err(|reason| SinkLabel(&spec.sink).blamed(&reason))?;
@@ -191,7 +214,8 @@ impl Registry {
             Sink::MongoDb(it) => self.mongodb(&it.url).map_err(|reason| SinkLabel(sink).blamed(&reason))?,
             #[cfg(not(feature = "mongodb"))]
             Sink::MongoDb(_) => return Err(super::without_mongodb()),
-            Sink::Stdout(_) => self.stdout(),
+            // Neither has fences to look at.
+            Sink::Stdout(_) | Sink::Http(_) => self.stdout(),
             Sink::Postgres(postgres) => self.postgres(postgres).map_err(|reason| SinkLabel(sink).blamed(&reason))?,
         })
     }

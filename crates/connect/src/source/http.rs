@@ -2,16 +2,14 @@
 
 mod answer;
 
-use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use hyper::{
     HeaderMap, Request, Response, StatusCode, Uri,
     header::{
         ACCEPT, ACCEPT_ENCODING, AUTHORIZATION, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE,
-        HeaderName, HeaderValue, LOCATION, RETRY_AFTER, TRANSFER_ENCODING,
+        HeaderName, LOCATION, RETRY_AFTER, TRANSFER_ENCODING,
     },
 };
-use percent_encoding::percent_decode_str;
 use tenure_core::flow::{
     Reason,
     reason::Code,
@@ -31,7 +29,7 @@ use super::{
     upstreams::Call,
 };
 use crate::{
-    http::{HttpBody, HttpClient},
+    http::{HttpBody, HttpClient, basic, header_map},
     reach::Reach,
 };
 
@@ -174,24 +172,6 @@ impl<'d> Get<'d> {
     fn failed(&self, what: &str) -> Reason {
         Reason::new(Code::SourceFailed, format!("{} {what}", request::shown(&self.http.url)))
     }
-}
-
-/// Of a name that comes twice the last value counts.
-fn header_map(all: impl Iterator<Item = (impl AsRef<str>, impl AsRef<str>)>) -> Result<HeaderMap, Reason> {
-    let mut headers = HeaderMap::new();
-    for (name, value) in all {
-        let (name, value) = (name.as_ref(), HeaderValue::from_bytes(value.as_ref().as_bytes()));
-        let unfit = || Reason::new(Code::SourceFailed, format!("the header {name} would hold a control character"));
-        headers.insert(HeaderName::try_from(name).map_err(|_| unfit())?, value.map_err(|_| unfit())?);
-    }
-    Ok(headers)
-}
-
-/// The authorization of `user:password@` in a URL.
-fn basic(uri: &Uri) -> Option<String> {
-    let (user, _) = uri.authority()?.as_str().rsplit_once('@')?;
-    let pair: Vec<u8> = percent_decode_str(user).chain((!user.contains(':')).then_some(b':')).collect();
-    Some(format!("Basic {}", BASE64_STANDARD.encode(pair)))
 }
 
 fn redirect(from: &Uri, answer: &Response<HttpBody>) -> Option<Uri> {

@@ -19,9 +19,10 @@ mod events;
 pub mod exec;
 mod handshake;
 mod http;
+pub mod ingest;
 mod names;
 pub mod opener;
-mod refusal;
+pub(crate) mod refusal;
 mod request;
 mod secrets;
 mod spawner;
@@ -46,6 +47,9 @@ pub trait Source: Send {
     fn poll_close(&mut self, _cx: &mut Context<'_>) -> Poll<()> {
         Poll::Ready(())
     }
+
+    /// All that it has handed over so far is durable.
+    fn settled(&mut self) {}
 
     /// After its end: if that was the proper end of an answer, the least pause before the next request.
     fn again_after(&self) -> Option<Duration> {

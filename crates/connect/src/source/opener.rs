@@ -18,6 +18,7 @@ use super::{
     conversation::{Names, Script},
     exec::{self, ExecList},
     http::Get,
+    ingest::Inlets,
     request,
     secrets::Secrets,
     tcp,
@@ -32,6 +33,7 @@ use crate::{codec::in_session, descriptors, record::Position};
 pub struct Sources {
     exec: Arc<ExecList>,
     trust: Trust,
+    inlets: Inlets,
     upstreams: Arc<Upstreams>,
     within: Duration,
 }
@@ -42,13 +44,25 @@ impl Sources {
     /// With the commands that the operator listed.
     pub fn new(exec: ExecList) -> Sources {
         let upstreams = Arc::new(Upstreams::new(BTreeMap::new()));
-        Sources { exec: Arc::new(exec), trust: Trust::default(), upstreams, within: OPEN_WITHIN }
+        Sources {
+            exec: Arc::new(exec),
+            trust: Trust::default(),
+            inlets: Inlets::default(),
+            upstreams,
+            within: OPEN_WITHIN,
+        }
     }
 
     /// The same, for hosts (`host` or `host:port`) that are known to accept so many new connections.
     #[must_use]
     pub fn limited(self, limits: BTreeMap<String, Limit>) -> Sources {
         Sources { upstreams: Arc::new(Upstreams::new(limits)), ..self }
+    }
+
+    /// The same, with the records of `ingest` flows coming from there.
+    #[must_use]
+    pub fn fed_by(self, inlets: Inlets) -> Sources {
+        Sources { inlets, ..self }
     }
 
     /// The same, with another limit than [`OPEN_WITHIN`].
@@ -93,7 +107,7 @@ impl Sources {
         let names = names(document, secrets, position);
         // What is to be said has to be said, and answered, until then.
         let script = |names, ending| Script::of(document, names, ending, Instant::now() + self.within * 9 / 10);
-        let spec::Source { tcp, websocket, http, exec, readers: _ } = &document.source;
+        let spec::Source { tcp, websocket, http, ingest, exec, readers: _, finite: _ } = &document.source;
         if let Some(tcp) = tcp {
             let call = self.upstreams.call(&tcp.address, &document.id).await;
             return self.in_time(tcp::open(tcp, script(names, "\n"), self.trust.clone(), call)).await;
@@ -107,6 +121,9 @@ impl Sources {
             let get = Get::new(document, http, &names, secrets)?;
             let call = self.upstreams.call(&get.address, &document.id).await;
             return self.in_time(Box::pin(get.open(self.trust.clone(), call))).await;
+        }
+        if let Some(ingest) = ingest {
+            return Ok(self.inlets.open(&document.id, &secrets.text(&Text::Secret(ingest.token.clone()))));
         }
         match exec {
             Some(command) => {

@@ -18,11 +18,11 @@ const BAN_MAX: Duration = Duration::from_secs(24 * 3600);
 const OUTAGE_MAX: Duration = Duration::from_secs(60);
 
 /// The head of such an answer.
-pub(super) struct Refusal<'a> {
-    pub(super) status: u16,
-    pub(super) phrase: &'a str,
-    pub(super) retry_after: Option<&'a str>,
-    pub(super) location: Option<&'a str>,
+pub(crate) struct Refusal<'a> {
+    pub(crate) status: u16,
+    pub(crate) phrase: &'a str,
+    pub(crate) retry_after: Option<&'a str>,
+    pub(crate) location: Option<&'a str>,
 }
 
 impl Refusal<'_> {
@@ -34,7 +34,7 @@ impl Refusal<'_> {
     }
 
     /// For how long the server wants to be left alone, if it has enough of us.
-    fn wait(&self) -> Option<Duration> {
+    pub(crate) fn wait(&self) -> Option<Duration> {
         let status = self.status;
         let after = self.retry_after.and_then(|after| {
             let seconds = after.parse().ok().map(Duration::from_secs);

@@ -40,6 +40,7 @@ impl Secrets {
                 Text::Secret(place) => Some((name.clone(), place.clone())),
                 Text::Plain(_) | Text::Literal { .. } => None,
             })
+            .chain(spec.source.ingest.iter().map(|ingest| ("token".to_owned(), ingest.token.clone())))
             .collect();
         let has_files = places.iter().any(|(_, place)| matches!(place, Secret::File(_)));
         let read = || {
@@ -116,6 +117,10 @@ impl Source for Guarded {
 
     fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.source.poll_close(cx)
+    }
+
+    fn settled(&mut self) {
+        self.source.settled();
     }
 
     fn again_after(&self) -> Option<Duration> {

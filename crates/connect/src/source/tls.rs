@@ -11,7 +11,7 @@ use std::{
 
 use rustls::{ClientConfig, RootCertStore, crypto::ring, pki_types::ServerName};
 use tenure_core::flow::{Reason, reason::Code};
-use tokio::net::TcpStream;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use crate::{
@@ -45,13 +45,13 @@ struct Known {
 
 impl Trust {
     /// Encrypts a connection to `address`, which is `host:port`, and checks who answers there.
-    pub(crate) async fn encrypt(
+    pub(crate) async fn encrypt<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         files: Files,
         address: &str,
-        stream: TcpStream,
+        stream: S,
         when_closed: impl FnOnce(),
-    ) -> Result<Box<TlsStream<TcpStream>>, Reason> {
+    ) -> Result<Box<TlsStream<S>>, Reason> {
         let failed = |error: &dyn fmt::Display| refused(format!("TLS with {address}: {error}"));
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         let host = host.trim_start_matches('[').trim_end_matches(']');

@@ -58,6 +58,7 @@ pub(super) struct Invitation {
     flow: FlowId,
     files: Files,
     max_line: u32,
+    is_finite: bool,
 }
 
 impl Invitation {
@@ -83,6 +84,7 @@ impl Invitation {
             flow: document.id.clone(),
             files: Files { ca: ws.tls_ca.clone(), certificate: ws.tls_cert.clone(), key: ws.tls_key.clone() },
             max_line: max_line(&document.codec),
+            is_finite: document.source.finite,
         })
     }
 }
@@ -122,13 +124,18 @@ where
         .max_message_size(Some(longest))
         .max_frame_size(Some(longest));
     let socket = WebSocketStream::from_partially_read(stream, came, Role::Client, Some(config)).await;
-    begin(Socket { socket, place: Arc::clone(place), call, out: VecDeque::new() }, script).await
+    begin(
+        Socket { socket, place: Arc::clone(place), call, is_finite: invitation.is_finite, out: VecDeque::new() },
+        script,
+    )
+    .await
 }
 
 struct Socket<S> {
     socket: WebSocketStream<S>,
     place: Arc<str>,
     call: Call,
+    is_finite: bool,
     /// What was said and has not left yet.
     out: VecDeque<Message>,
 }
@@ -196,6 +203,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Line for Socket<S> {
 impl<S> Socket<S> {
     fn closed(&self, frame: Option<CloseFrame>) -> Reason {
         match frame.as_ref().map(|frame| frame.code) {
+            Some(CloseCode::Normal) if self.is_finite => return Reason::new(Code::SourceEnded, "the feed is over"),
             Some(CloseCode::Restart | CloseCode::Again) => self.call.was_refused(PAUSE),
             Some(CloseCode::Policy) => self.call.was_rejected(),
             // It closes all, however young they are.

@@ -6,7 +6,13 @@ use serde::{Deserialize, Serialize};
 use crate::flow::spec::{HasSecrets, Sealed, Secret, Value};
 
 /// Where a flow document has secrets; `*` is any key.
-const SECRET_PLACES: [&[&str]; 3] = [&["params", "*"], &["source", "*", "headers", "*"], &["sink", "*", "url"]];
+const SECRET_PLACES: [&[&str]; 5] = [
+    &["source", "ingest", "token"],
+    &["sink", "*", "headers", "*"],
+    &["params", "*"],
+    &["source", "*", "headers", "*"],
+    &["sink", "*", "url"],
+];
 
 /// A template, or a part of one. Keys keep their order: it is that of a table's columns.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]

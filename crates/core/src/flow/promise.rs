@@ -19,6 +19,8 @@ pub enum Replay {
     /// feed's own choice: what it leaves out is missing, and what it sends again is stored again
     /// unless its positions are known to rise (`order: increasing`).
     Depends,
+    /// The feed resumes from a position that is kept beside the sink, and may lag. At least once.
+    Repeats,
     /// R4: fire and forget; what was sent while nobody listened is gone. At most once.
     FireAndForget,
 }
@@ -59,12 +61,15 @@ pub struct Promise {
 /// What this flow's connectors promise.
 pub fn promise(document: &Document) -> Promise {
     let keeps_position = !matches!(document.sink, Sink::Stdout(_));
+    let is_fenced = document.sink.database().is_some();
     let replay = match (keeps_position && document.codec.position().is_some(), is_told_position(document)) {
+        _ if document.source.ingest.is_some() => Replay::Depends,
+        (true, true) if !is_fenced => Replay::Repeats,
         (true, true) => Replay::Resumes,
         (true, false) => Replay::Depends,
         (false, _) => Replay::FireAndForget,
     };
-    let fencing = if keeps_position { Fencing::Enforced } else { Fencing::LeaseOnly };
+    let fencing = if is_fenced { Fencing::Enforced } else { Fencing::LeaseOnly };
     let one_reader = document.source.readers == Some(Readers::One);
     let on_lease_loss = match (fencing, one_reader) {
         (Fencing::Enforced, false) => OnLeaseLoss::RideThrough,
@@ -92,6 +97,7 @@ impl fmt::Display for Replay {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Replay::Resumes => "exactly once: the feed resumes from the position stored with the data",
+            Replay::Repeats => "at least once: a lost node repeats about its last second, a planned move nothing",
             Replay::Depends => {
                 "it depends on the feed, which is not told where to go on: what it leaves out is missing"
             }

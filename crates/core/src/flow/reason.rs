@@ -113,6 +113,9 @@ codes! {
         Stopping "stopping" "Being ended"
             "The flow is being ended: to stop, to move, or to start anew."
             "Wait a few seconds."
+        Completed "completed" "Feed is complete"
+            "The feed has ended as it should, and its sink has all of it."
+            "Nothing to do; `tenure flow resume ID` asks for what has come since."
         Forced "forced" "Stopped by force"
             "The flow was stopped with `--force`, and a sink did not confirm that nothing enters it any more."
             "When the sink answers again, stop the flow once more without `--force`."
@@ -197,6 +200,7 @@ impl Code {
             | Code::Fenced
             | Code::Starting
             | Code::Stopping
+            | Code::Completed
             | Code::NoNews
             | Code::SinkSlow
             | Code::RepeatsOnly
@@ -207,7 +211,7 @@ impl Code {
     /// Itself, or the nearest one that the first release (0.1.0) knows.
     fn nearest(self) -> Code {
         match self {
-            Code::SourceEnded => Code::SourceClosed,
+            Code::SourceEnded | Code::Completed => Code::SourceClosed,
             Code::SinkSlow => Code::SinkUnreachable,
             Code::RepeatsOnly | Code::CountsAnew => Code::Quiet,
             Code::Notice => Code::BadRecords,

@@ -26,6 +26,8 @@ pub const HEALTHY_AFTER: Duration = Duration::from_secs(10);
 pub enum Exit {
     /// It was told to stop; everything it had read is settled (or was dropped, if told so).
     Stopped,
+    /// A finite feed has ended, and all of it is settled.
+    Finished,
     /// Something went wrong that may go right later.
     Failed(Reason),
     /// The sink knows a greater token. Not a failure, and never retried under this epoch.
@@ -41,6 +43,14 @@ pub enum Exit {
     },
     /// The orphan looked, and either its token has moved on or the sink did not answer in time.
     OrphanEnded,
+}
+
+impl Exit {
+    /// What the end of a source means, once everything before it is settled. A command that is closed has ended well.
+    pub fn of_source(flow: &Document, end: Reason) -> Exit {
+        let is_sure = end.code == Code::SourceEnded || end.code == Code::SourceClosed && flow.source.exec.is_some();
+        if flow.source.finite && is_sure { Exit::Finished } else { Exit::Failed(end) }
+    }
 }
 
 /// What a node knows of a flow whose pipeline has ended.
@@ -73,6 +83,8 @@ pub enum Next {
         /// The token that the sink holds.
         stored: Token,
     },
+    /// The holder writes that the flow is complete.
+    Complete,
     /// It goes on when the session is renewed.
     AwaitSession(Reason),
     /// It is over, as ordered, perhaps with an error on the way.
@@ -93,6 +105,7 @@ pub fn after(exit: Exit, of: &Circumstances) -> Next {
             Next::AwaitSuccessor { stored }
         }
         Exit::Regressed { stored } => Next::Regressed { stored },
+        Exit::Finished => Next::Complete,
         Exit::Failed(reason) if of.told => Next::Over(Some(reason)),
         // It noticed before the node did.
         Exit::Failed(reason) if reason.code == Code::LeaseDoubtful => Next::AwaitSession(reason),

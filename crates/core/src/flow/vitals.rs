@@ -46,7 +46,10 @@ impl Vitals {
         let because = || self.remark.as_ref().map_or(String::new(), |remark| format!(": {}", remark.detail));
         if let Some(seconds) = long(self.writing) {
             let detail = format!("the sink has worked on one batch for {seconds} s{}", because());
-            return Some(Reason::new(Code::SinkSlow, detail));
+            // A receiver of POSTs is tried again within one write.
+            let failure =
+                self.remark.clone().filter(|remark| matches!(remark.code, Code::SinkUnreachable | Code::SinkRefuses));
+            return failure.or(Some(Reason::new(Code::SinkSlow, detail)));
         }
         if let Some(seconds) = long(self.slow) {
             let detail = format!("the sink has been slower than the feed for {seconds} s; the feed waits{}", because());

@@ -50,6 +50,8 @@ pub enum Effect {
     Outgrow(FlowId, Arc<InboxOrder>, Revision, FencedBefore, Token),
     /// Write down what is over, which only this node knows. Whether it is written is not awaited.
     Note(FlowId, Arc<InboxOrder>, Revision, FencedBefore),
+    /// Write into the flow record that its feed is complete; an ordinary stop follows. Answered by `Committed`.
+    Complete(FlowId, Arc<InboxOrder>, Revision),
     /// Let the flow go and record that it has stopped.
     Conclude {
         /// Which flow.
@@ -104,6 +106,7 @@ impl fmt::Display for Effect {
                     write!(f, "hand {flow} over ({phase}), standing on {at}")
                 }
             },
+            Effect::Complete(flow, ..) => write!(f, "complete {flow}"),
             Effect::Note(flow, _, at, quiet) => {
                 write!(f, "note what was over of {flow} before {}, standing on {at}", quiet.before)
             }

@@ -101,6 +101,13 @@ impl NodeMachine {
             }
             return;
         }
+        if local.finished.as_ref().is_some_and(|then| !asks_anew(then, &order)) {
+            if self.is_at_rest(now, flow, local, at) {
+                self.commits(now, flow, local, at);
+                self.out.push(Effect::Complete(flow.clone(), order, at));
+            }
+            return;
+        }
         match &local.stage {
             Stage::Idle if local.has_turn && self.may_start() && self.pacer.allows_start(now) => {
                 self.start(now, flow, local, order)

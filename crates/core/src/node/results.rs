@@ -86,6 +86,7 @@ impl NodeMachine {
                 local.park(ended.order, at, regressed(stored, token));
                 local.outdone = Some((stored, self.inbox.restarts(&flow)));
             }
+            Next::Complete => local.finished = Some(ended.order),
             Next::AwaitSession(reason) => local.reason = Some(reason),
             // What comes next is the inbox's to say.
             Next::Over(error) => local.last_error = error.or(local.last_error.take()),
@@ -277,6 +278,7 @@ impl Local {
 /// aborted.
 fn is_clean(now: Moment, ended: &Ended, exit: &Exit) -> bool {
     match exit {
+        Exit::Finished => true,
         Exit::Stopped => ended.settles_by.is_some_and(|by| now < by),
         Exit::Failed(reason) => {
             matches!(reason.code, Code::SourceUnreachable | Code::SourceClosed | Code::SourceFailed | Code::SourceEnded)

@@ -107,6 +107,8 @@ pub struct Local {
     /// It is parked because the sink holds this token above all that the store knows of. The flow had been
     /// restarted so often then: a greater number is a person's answer to that.
     pub(super) outdone: Option<(Token, u64)>,
+    /// Its feed has come to its end under that order.
+    pub(super) finished: Option<Arc<InboxOrder>>,
     /// Tries in a row of a commit or a fence that did not work.
     pub(super) retries: u32,
     next: Option<Token>,
@@ -141,6 +143,7 @@ impl Local {
         self.next = Some(token.next_attempt());
         self.closed = None;
         self.doubted = None;
+        self.finished = None;
         token
     }
 

@@ -174,6 +174,7 @@ impl Desk {
             | Effect::Release(..)
             | Effect::Outgrow(..)
             | Effect::Note(..)
+            | Effect::Complete(..)
             | Effect::Conclude { .. }
             | Effect::Look(_)
             | Effect::MarkLeaving(_)
@@ -201,6 +202,7 @@ impl Desk {
             | Effect::Halt { .. }
             | Effect::Abort(_)
             | Effect::Note(..)
+            | Effect::Complete(..)
             | Effect::Look(_)
             | Effect::MarkLeaving(_)
             | Effect::CloseSession(_)
@@ -239,6 +241,7 @@ impl Desk {
             | Effect::Validity(_)
             | Effect::Abort(_)
             | Effect::Note(..)
+            | Effect::Complete(..)
             | Effect::Look(_)
             | Effect::MarkLeaving(_)
             | Effect::CloseSession(_)

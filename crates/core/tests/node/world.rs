@@ -211,7 +211,9 @@ impl World {
                 self.session = None;
             }
             Effect::Validity(until) => self.rules.session = self.rules.session.map(|(id, _)| (id, until)),
-            Effect::Abort(_) | Effect::Note(..) | Effect::MarkLeaving(_) | Effect::Report(_) => (),
+            Effect::Abort(_) | Effect::Note(..) | Effect::Complete(..) | Effect::MarkLeaving(_) | Effect::Report(_) => {
+                ()
+            }
         }
     }
 

@@ -13,6 +13,7 @@ use super::{
     backend::ApiSettings,
     director::{ADS, SYNC},
     guard::changes,
+    ingest::INLETS,
     listener::Way,
     problem::Problem,
 };
@@ -38,8 +39,8 @@ pub(super) async fn shown(State(settings): State<ApiSettings>, mut request: Requ
     }
     match may(identity, protected, &request) {
         Ok(access) => {
-            // Ads and questions come without a pause, and change nothing that lasts.
-            let is_routine = request.uri().path() == SYNC || request.uri().path().starts_with(ADS);
+            // Ads, questions and records come without a pause, and change no setting.
+            let is_routine = [SYNC, ADS, INLETS].iter().any(|path| request.uri().path().starts_with(path));
             if changes(request.method()) && !is_routine {
                 let (method, path) = (request.method(), request.uri().path());
                 info!(caller = %access.name, %method, path, "a change is asked for");

@@ -8,6 +8,7 @@ use std::{fmt, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use prometheus_client::registry::Registry;
+use tenure_connect::source::ingest::Inlets;
 use tenure_core::{
     catalog::{CatalogDocument, ListDigest, Survey},
     flow::{Document, Reason, Spec},
@@ -315,4 +316,6 @@ pub struct ApiSettings {
     pub identity: Option<Arc<Identity>>,
     /// The directors that a node advertises to.
     pub directors: watch::Sender<DirectorsView>,
+    /// The `ingest` flows that run here.
+    pub inlets: Inlets,
 }

@@ -14,6 +14,7 @@ mod flows;
 mod guard;
 mod health;
 mod idempotency;
+mod ingest;
 mod lifecycle;
 mod listener;
 mod locate;
@@ -118,6 +119,7 @@ async fn answer(State(behind): State<Arc<OnceLock<Router>>>, request: Request) -
 pub fn router(backend: Arc<dyn Backend>, settings: ApiSettings) -> Router {
     let (loopback_only, asked) = (settings.loopback_only, settings.clone());
     let marks = format!("{}:{:08x}:", backend.me(), getrandom::u32().unwrap_or_default());
+    let data = ingest::public(Arc::clone(&backend), &settings).merge(ingest::between_nodes(&settings));
     let app = Arc::new(App { backend, settings, calls: Calls::default(), answers: Answers::default(), marks });
     let (router, _) = documented().split_for_parts();
     router
@@ -133,6 +135,7 @@ pub fn router(backend: Arc<dyn Backend>, settings: ApiSettings) -> Router {
         .layer(middleware::from_fn_with_state(asked, access::shown))
         .layer(middleware::from_fn_with_state(loopback_only, guard::who_asks))
         .with_state(app)
+        .merge(data)
 }
 
 /// The calls that the OpenAPI document describes.

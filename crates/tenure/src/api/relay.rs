@@ -106,6 +106,7 @@ pub fn router(relay: Relay, settings: &ApiSettings) -> Router {
         .layer(middleware::from_fn_with_state(settings.clone(), access::shown))
         .layer(middleware::from_fn_with_state(settings.loopback_only, guard::who_asks))
         .with_state(Arc::new(relay))
+        .merge(super::ingest::between_nodes(settings))
 }
 
 async fn ready(State(relay): State<Arc<Relay>>) -> Response {

@@ -131,6 +131,8 @@ fn pointer(spec: &Spec) -> Option<&str> {
 
 fn replay_because(spec: &Spec, promise: Promise) -> String {
     match (pointer(spec), &spec.sink) {
+        _ if spec.source.ingest.is_some() => "a POST is answered when its records are stored; what its sender repeats is dropped with `order: increasing`, else stored again".to_owned(),
+        (Some(at), Sink::Http(_)) => format!("each record carries its position at {at:?}, and the cluster's store is told once a second how far the receiver is"),
         (_, Sink::Stdout(_)) => {
             "the stdout sink keeps no position, so a new holder cannot know where the last one was".to_owned()
         }
@@ -158,6 +160,7 @@ fn fencing_because(spec: &Spec) -> &'static str {
         Sink::Postgres(_) | Sink::Sqlite(_) | Sink::MongoDb(_) => {
             "every transaction checks and advances this flow's row in tenure_flow_fence, and a new holder raises it before it reads"
         }
+        Sink::Http(_) => "a receiver checks no token",
         Sink::Stdout(_) => "standard output cannot refuse a writer",
     }
 }
@@ -205,7 +208,7 @@ fn gaps(on: OnLeaseLoss) -> String {
 
 fn notes(spec: &Spec, promise: Promise) -> Vec<String> {
     let mut notes = Vec::new();
-    if promise.replay == Replay::Depends {
+    if promise.replay == Replay::Depends && spec.source.ingest.is_none() {
         notes.push(format!("if the feed can go on from a position, put {{position}} into {}", ask(spec)));
     }
     if promise.replay == Replay::Resumes && order(spec) == PositionOrder::Opaque {
@@ -231,6 +234,7 @@ fn notes(spec: &Spec, promise: Promise) -> Vec<String> {
             "a holder frozen inside a transaction is ended by the next one's claim within two seconds if all nodes use one user, else by the server after a minute",
             "a record whose `_id` or unique key is there already is set aside, and updates nothing; a hundred in a row stop the flow",
         ].map(str::to_owned)),
+        Sink::Http(_) => notes.push("records that the codec cannot read are counted, and neither sent nor kept".to_owned()),
         Sink::Stdout(_) => notes.push("the records go to the standard output of whichever node has the flow".to_owned()),
     }
     if spec.resumes_by_event_id() {

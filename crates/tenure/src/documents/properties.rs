@@ -109,6 +109,8 @@ fn a_source() -> BoxedStrategy<Source> {
             tcp,
             websocket,
             http: None,
+            ingest: None,
+            finite: false,
             exec: None,
             readers
         }),

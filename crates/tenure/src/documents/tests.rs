@@ -55,7 +55,7 @@ fn every_mistake_has_its_place_and_its_remedy() {
         ),
         (
             ("tcp:", "tpc:"),
-            "f.yaml:5:3: unknown key `tpc`; did you mean `tcp`? Known here: tcp, websocket, exec, readers",
+            "f.yaml:5:3: unknown key `tpc`; did you mean `tcp`? Known here: tcp, websocket, http, ingest, exec, readers, finite",
         ),
         (
             ("acme.trades", "Acme Trades"),

@@ -1,13 +1,14 @@
 //! What a holder writes: handing a flow over, letting it go, recording that it has stopped.
 
 use tenure_core::{
+    checkpoint::Checkpoint,
     id::{FlowId, NodeName, Revision, SessionId},
     record::{Assignment, FencedBefore, InboxOrder, Outcome, Phase, Purpose, StopRecord},
     token::Token,
 };
 use tenure_store::{Guard, Key, Txn};
 
-use super::{encode, keys, store_revision};
+use super::{as_seen, encode, keys, store_revision};
 
 /// Everything a holder's write stands on: its own session, and the assignment unchanged since the
 /// order was written (both were written by one commit, so they share its revision).
@@ -47,6 +48,19 @@ pub fn release(flow: &FlowId, order: &InboxOrder, revision: Revision, quiet: Fen
     standing_on(flow, &mine.node, mine.session, revision)
         .put(keys::assignment(flow), encode(&mine.released(quiet)))
         .delete(keys::order(&mine.node, flow))
+}
+
+/// Ends the flow because its feed is complete, if it is still the flow that the holder ran.
+pub fn complete(flow: &FlowId, order: &InboxOrder, revision: Revision) -> Txn {
+    let mine = &order.assignment;
+    standing_on(flow, &mine.node, mine.session, revision)
+        .guard(as_seen(keys::flow(flow), Some(mine.generation)))
+        .put(keys::flow(flow), encode(&order.flow.completed()))
+}
+
+/// Writes a checkpoint over the one that was seen.
+pub fn checkpoint(flow: &FlowId, seen: Option<Revision>, checkpoint: &Checkpoint) -> Txn {
+    Txn::new().guard(as_seen(keys::checkpoint(flow), seen)).put(keys::checkpoint(flow), encode(checkpoint))
 }
 
 /// Writes down what is over of the flow's past.

@@ -69,6 +69,11 @@ pub fn sync(name: &CatalogName) -> Key {
     format!("{SYNCS}{name}").into()
 }
 
+/// The key of a flow's checkpoint. It is no prefix of another flow's.
+pub fn checkpoint(id: &FlowId) -> Key {
+    format!("checkpoint/{id}/").into()
+}
+
 /// What a key names.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum KeyKind {

@@ -85,7 +85,7 @@ fn put(txn: Txn, write: &Write) -> Txn {
         }
         // The verdict stays, as the assignment does: whoever waits for the flow to be gone reads there
         // whether a sink's word was insisted on.
-        RecordChange::Forget => txn.delete(keys::flow(id)),
+        RecordChange::Forget => txn.delete(keys::flow(id)).delete(keys::checkpoint(id)),
     }
 }
 

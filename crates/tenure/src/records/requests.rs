@@ -127,7 +127,14 @@ pub fn changed(
         FlowChange::Resume if there.desired == Desired::Run => Ok(None),
         FlowChange::Resume => {
             let earlier = if seen.at_rest { Vec::new() } else { there.earlier.clone() };
-            Ok(Some(Flow { desired: Desired::Run, force: false, earlier, wish: None, ..there.clone() }))
+            Ok(Some(Flow {
+                desired: Desired::Run,
+                force: false,
+                completed: false,
+                earlier,
+                wish: None,
+                ..there.clone()
+            }))
         }
         FlowChange::Restart { .. } | FlowChange::Move { .. } if there.desired != Desired::Run => {
             not_now("is not meant to run; resume it first")

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use tenure_connect::world::World;
 use tenure_core::{cluster_state::Stored, id::Revision};
-use tenure_store::{Committed, Key, Store, Txn};
+use tenure_store::{Committed, Key, Snapshot, Store, Txn};
 
 use crate::{
     api::backend::Refusal,
@@ -23,11 +23,18 @@ pub(super) async fn read<T: DeserializeOwned>(
     store: &dyn Store,
     key: Key,
 ) -> Result<Option<Stored<T>>, Refusal> {
-    let snapshot = match world.within(PATIENCE, store.read(vec![key.clone()])).await {
-        Some(Ok(snapshot)) => snapshot,
-        Some(Err(unavailable)) => return Err(Refusal::Unavailable(unavailable.why)),
-        None => return Err(Refusal::Unavailable("the store did not answer".to_owned())),
-    };
+    record(&read_all(world, store, vec![key.clone()]).await?, key)
+}
+
+/// What the store holds under these prefixes now.
+pub(super) async fn read_all(world: &dyn World, store: &dyn Store, prefixes: Vec<Key>) -> Result<Snapshot, Refusal> {
+    match world.within(PATIENCE, store.read(prefixes)).await {
+        Some(read) => read.map_err(|unavailable| Refusal::Unavailable(unavailable.why)),
+        None => Err(Refusal::Unavailable("the store did not answer".to_owned())),
+    }
+}
+
+pub(super) fn record<T: DeserializeOwned>(snapshot: &Snapshot, key: Key) -> Result<Option<Stored<T>>, Refusal> {
     // The prefix of one key may be another's whole key.
     let Some(entry) = snapshot.entries.iter().find(|entry| entry.key == key) else { return Ok(None) };
     let unreadable = |error| Refusal::NotNow(format!("the record {key} cannot be read: {error}"));

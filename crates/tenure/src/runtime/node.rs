@@ -260,6 +260,10 @@ impl Shell {
                 let txn = handover::note(&flow, &order, revision, quiet);
                 self.post(Letter { flow, revision, txn, target: None });
             }
+            Effect::Complete(flow, order, revision) => {
+                let txn = handover::complete(&flow, &order, revision);
+                self.post(Letter { flow, revision, txn, target: None });
+            }
             Effect::Conclude { flow, outcome, token, forced, order, revision } => {
                 let txn = handover::conclude(&flow, &order, revision, outcome, token, forced);
                 self.post(Letter { flow, revision, txn, target: None });

@@ -184,6 +184,8 @@ impl Pipelines {
         }
         match &exit {
             Exit::Stopped | Exit::OrphanEnded => (),
+            Exit::Finished => info!(%flow, %token, "the feed is complete"),
+            Exit::Failed(reason) if reason.code == Code::SourceEnded => info!(%flow, %token, %reason, "flow rests"),
             // It waits for its turn, and so may hundreds: the log tells of their node.
             Exit::Failed(reason) if reason.code == Code::Paced => (),
             Exit::Failed(reason) => {

@@ -21,10 +21,10 @@ use crate::id::FlowId;
 pub use codec::{Codec, Lines, Ndjson, OrderedPosition, Position, PositionOrder, around};
 pub use secret::{HIDDEN, HasSecrets, Sealed, Secret};
 pub use sink::{
-    Column, Database, FieldType, MongoDbSink, OnConflict, ParamColumn, Postgres, Sink, Sqlite, Stdout, Table,
+    Column, Database, FieldType, HttpSink, MongoDbSink, OnConflict, ParamColumn, Postgres, Sink, Sqlite, Stdout, Table,
     TypedColumn,
 };
-pub use source::{Exec, HttpSource, Readers, Source, Tcp, WebSocket};
+pub use source::{Exec, HttpSource, Ingest, Readers, Source, Tcp, WebSocket};
 pub use span::Span;
 pub use talk::{AnswerRule, Condition, Hello, Keepalive, Step, Talk, Text};
 pub use template::{MessageKind, fill, fill_message, leading, placeholders};

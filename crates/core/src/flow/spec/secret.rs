@@ -87,12 +87,17 @@ pub trait HasSecrets: Clone {
 
 impl HasSecrets for Document {
     fn change_secrets(&mut self, change: &mut dyn FnMut(&mut Secret)) {
-        for text in self.params.values_mut().chain(self.source.headers_mut()) {
-            if let Text::Secret(secret) = text {
-                change(secret);
-            }
-        }
+        self.params.values_mut().chain(self.source.headers_mut()).for_each(|text| text.change_secrets(change));
+        self.source.ingest.iter_mut().for_each(|ingest| change(&mut ingest.token));
         self.sink.change_secrets(change);
+    }
+}
+
+impl HasSecrets for Text {
+    fn change_secrets(&mut self, change: &mut dyn FnMut(&mut Secret)) {
+        if let Text::Secret(secret) = self {
+            change(secret);
+        }
     }
 }
 
@@ -101,6 +106,9 @@ impl HasSecrets for Sink {
         match self {
             Sink::Postgres(sink) => change(&mut sink.url),
             Sink::MongoDb(sink) => change(&mut sink.url),
+            Sink::Http(sink) => {
+                sink.headers.values_mut().chain([&mut sink.url]).for_each(|text| text.change_secrets(change))
+            }
             Sink::Sqlite(_) | Sink::Stdout(_) => (),
         }
     }

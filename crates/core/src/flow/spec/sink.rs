@@ -1,10 +1,12 @@
 //! Where records go, as a person writes it.
 
+use std::collections::BTreeMap;
+
 use indexmap::IndexMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Secret, is_default};
+use super::{Secret, Text, is_default};
 
 /// Where records go.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
@@ -19,6 +21,8 @@ pub enum Sink {
     /// A collection of MongoDB.
     #[serde(rename = "mongodb")]
     MongoDb(MongoDbSink),
+    /// A receiver of POSTs; at least once.
+    Http(HttpSink),
 }
 
 /// A PostgreSQL sink.
@@ -57,6 +61,23 @@ pub struct Sqlite {
     /// Store an empty text as NULL where the column holds no text, such as a number or a time.
     #[serde(default, skip_serializing_if = "is_default")]
     pub empty_as_null: bool,
+}
+
+/// An HTTP sink: each batch is one POST, a record a line.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct HttpSink {
+    /// `http://` or `https://`, as a text or a secret.
+    pub url: Text,
+    /// Headers of each request, such as `authorization`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub headers: BTreeMap<String, Text>,
+    /// A PEM file with further certificate authorities to trust.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tls_ca: Option<String>,
+    /// For a URL that a stranger gave: only public addresses are called, by https, and these networks in any way.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reach: Option<Vec<String>>,
 }
 
 /// A MongoDB sink.
@@ -131,16 +152,17 @@ impl Sink {
             Sink::Sqlite(_) => "sqlite",
             Sink::Stdout(_) => "stdout",
             Sink::MongoDb(_) => "mongodb",
+            Sink::Http(_) => "http",
         }
     }
 
-    /// Where it keeps the flow's fence and position; none if it keeps neither.
+    /// Where it keeps the flow's fence and position; none if it is no database.
     pub fn database(&self) -> Option<Database> {
         match self {
             Sink::Postgres(sink) => Some(Database::Postgres(sink.url.clone())),
             Sink::Sqlite(sink) => Some(Database::Sqlite(sink.path.clone())),
             Sink::MongoDb(sink) => Some(Database::MongoDb(sink.url.clone())),
-            Sink::Stdout(_) => None,
+            Sink::Stdout(_) | Sink::Http(_) => None,
         }
     }
 
@@ -151,7 +173,7 @@ impl Sink {
                 Some(Table { name: table, columns })
             }
             Sink::MongoDb(sink) => Some(Table { name: &sink.collection, columns: &sink.fields }),
-            Sink::Stdout(_) => None,
+            Sink::Stdout(_) | Sink::Http(_) => None,
         }
     }
 }

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{AnswerRule, Hello, Keepalive, Span, Text, is_default, placeholders};
+use super::{AnswerRule, Hello, Keepalive, Secret, Span, Text, is_default, placeholders};
 
-/// Exactly one of `tcp`, `websocket`, `http` and `exec`.
+/// Exactly one of `tcp`, `websocket`, `http`, `ingest` and `exec`.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Source {
@@ -20,12 +20,18 @@ pub struct Source {
     /// A GET whose answer is the feed: an event stream, or lines.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub http: Option<HttpSource>,
+    /// POSTs to `/data/FLOW` of any server, each answered when its records are stored.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ingest: Option<Ingest>,
     /// A command that the operator listed in `tenure.toml`; its standard output is the feed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exec: Option<Exec>,
     /// `one` if the upstream allows one connection per feed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub readers: Option<Readers>,
+    /// The end of the feed is the end of the flow: a command's exit status 0, or a WebSocket's close code 1000.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub finite: bool,
 }
 
 impl Source {
@@ -36,11 +42,12 @@ impl Source {
 
     /// The words of all that are given; a checked document has one.
     pub(super) fn kinds(&self) -> impl Iterator<Item = &'static str> {
-        let Source { tcp, websocket, http, exec, readers: _ } = self;
+        let Source { tcp, websocket, http, ingest, exec, readers: _, finite: _ } = self;
         let all = [
             ("tcp", tcp.is_some()),
             ("websocket", websocket.is_some()),
             ("http", http.is_some()),
+            ("ingest", ingest.is_some()),
             ("exec", exec.is_some()),
         ];
         all.into_iter().filter_map(|(kind, is_given)| is_given.then_some(kind))
@@ -157,6 +164,14 @@ pub struct HttpSource {
     /// A PEM file with the key to it. Default: the same file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls_key: Option<String>,
+}
+
+/// A source that is sent its records.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Ingest {
+    /// What senders show, as `Authorization: Bearer TOKEN`.
+    pub token: Secret,
 }
 
 /// A command source.

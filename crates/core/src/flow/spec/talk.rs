@@ -108,7 +108,7 @@ pub struct Talk<'s> {
 impl Source {
     /// What is said to this source, whichever kind it is.
     pub fn talk(&self) -> Talk<'_> {
-        let Source { tcp, websocket, http: _, exec, readers: _ } = self;
+        let Source { tcp, websocket, http: _, ingest: _, exec, readers: _, finite: _ } = self;
         match (tcp, websocket, exec) {
             (Some(tcp), ..) => {
                 Talk { hello: tcp.hello.as_ref(), keepalive: tcp.keepalive.as_ref(), answers: &tcp.answers }

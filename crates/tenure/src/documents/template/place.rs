@@ -22,7 +22,7 @@ impl Place {
         match path {
             ["id"] => Ok(Place::Id),
             ["params", _] => Ok(Place::Param),
-            ["params", _, "value"] => Ok(Place::Secret),
+            ["params", _, "value"] | ["source", "ingest", "token", "value"] => Ok(Place::Secret),
             ["sink", _, "url", "value"] => Ok(Place::Connection),
             ["labels" | "codec" | "placement" | "supervision", ..]
             | ["params", _, "text"]

@@ -1,7 +1,7 @@
 //! What is wrong with a document's sink.
 
 use super::Complaints;
-use crate::flow::spec::{Column, Document, FieldType, MongoDbSink, Sink, Text};
+use crate::flow::spec::{Column, Document, FieldType, HttpSink, MongoDbSink, Sink, Text, placeholders};
 
 impl Document {
     pub(super) fn check_sink(&self, wrong: &mut Complaints) {
@@ -14,6 +14,7 @@ impl Document {
                 ("sqlite", &s.table, &s.columns)
             }
             Sink::MongoDb(sink) => return self.check_collection(sink, wrong),
+            Sink::Http(sink) => return self.check_receiver(sink, wrong),
             Sink::Stdout(_) => return,
         };
         let parts: Vec<&str> = table.split('.').collect();
@@ -63,6 +64,18 @@ impl Document {
         }
     }
 
+    fn check_receiver(&self, sink: &HttpSink, wrong: &mut Complaints) {
+        sink.url.plain().into_iter().for_each(|url| self.check_url("sink.http.url", "http", url, wrong));
+        self.check_headers("sink.http", &sink.headers, wrong);
+        let has_name = |text: &Text| matches!(text, Text::Plain(text) if placeholders(text).next().is_some());
+        if sink.headers.values().chain([&sink.url]).any(has_name) {
+            wrong.add("sink.http", "nothing is filled into a sink's url and headers; write each whole, or as a secret");
+        }
+        for network in sink.reach.iter().flatten().filter(|network| !is_network(network)) {
+            wrong.add("sink.http.reach", format!("{network:?} is not a network such as 10.0.0.0/8"));
+        }
+    }
+
     fn check_value(&self, path: &str, value: &Column, wrong: &mut Complaints) {
         value.pointer().into_iter().for_each(|place| self.check_place(path, place, wrong));
         match value.param().map(|name| (name, self.params.get(name))) {
@@ -71,6 +84,13 @@ impl Document {
             Some((_, Some(_))) | None => (),
         }
     }
+}
+
+fn is_network(text: &str) -> bool {
+    let parts = text
+        .split_once('/')
+        .and_then(|(address, bits)| address.parse::<core::net::IpAddr>().ok().zip(bits.parse::<u8>().ok()));
+    parts.is_some_and(|(address, bits)| bits <= if address.is_ipv4() { 32 } else { 128 })
 }
 
 fn is_sql_name(name: &str) -> bool {

@@ -9,10 +9,16 @@ use crate::flow::spec::{
 
 impl Document {
     pub(super) fn check_source(&self, wrong: &mut Complaints) {
-        let Source { tcp, websocket, http, exec, readers: _ } = &self.source;
+        let Source { tcp, websocket, http, ingest: _, exec, readers: _, finite } = &self.source;
         let given = self.source.kinds().count();
         if given != 1 {
-            wrong.add("source", format!("give exactly one of tcp, websocket, http and exec; {given} were given"));
+            wrong.add(
+                "source",
+                format!("give exactly one of tcp, websocket, http, ingest and exec; {given} were given"),
+            );
+        }
+        if *finite && exec.is_none() && websocket.is_none() {
+            wrong.add("source.finite", "only exec and websocket say when they are done: a socket closes in the same way when its upstream is killed");
         }
         if let Some(tcp) = tcp {
             if !is_host_port(&tcp.address) {

@@ -1,0 +1,204 @@
+//! The `http` sink: a batch is sent until its receiver accepts it. Receivers check no token, so these flows are strict,
+//! and their positions are kept elsewhere. This half is free of a runtime, and runs in the simulator.
+
+mod connection;
+mod receiver;
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use tenure_core::{
+    checkpoint::Checkpoint,
+    flow::{
+        Reason, Spec,
+        promise::{Replay, promise},
+        reason::Code,
+        supervisor::backoff,
+    },
+    grant::{Grant, Permit, Validity},
+    id::FlowId,
+    moment::Dice,
+};
+use tokio::sync::watch;
+
+pub(super) use self::receiver::HttpReceiver;
+use super::{ClaimError, Claimed, FlowSink, Written, about, rejected::readable, stdout::ended};
+use crate::{
+    record::{Batch, Position},
+    world::World,
+};
+
+/// A receiver that has not answered by then is sent the batch again.
+const ANSWER_WITHIN: Duration = Duration::from_secs(30);
+/// So many bytes are too much for no receiver.
+const SMALL: usize = 4096;
+
+/// Where positions are kept. `connect` knows no store.
+pub trait Checkpoints: Send + Sync {
+    /// The flow's latest one.
+    fn latest(&self, flow: FlowId) -> BoxFuture<'static, Result<Option<Checkpoint>, Reason>>;
+
+    /// Takes note of one, to be written soon.
+    fn settled(&self, grant: &Grant, checkpoint: Checkpoint);
+
+    /// Ends when what was noted of the flow is written, or cannot be now.
+    fn flush(&self, flow: FlowId) -> BoxFuture<'static, ()>;
+}
+
+/// Whom batches are sent to.
+pub trait Receiver: Send + Sync {
+    /// One try. No byte leaves after `until`, or after the future is dropped.
+    fn post<'a>(&'a self, key: &'a str, body: Bytes, until: &'a Validity) -> BoxFuture<'a, Result<(), NotAccepted>>;
+}
+
+/// Why a batch was not accepted: `sink_refuses` if it will hardly be the next time.
+#[derive(Debug)]
+pub struct NotAccepted {
+    /// For people.
+    pub reason: Reason,
+    /// The pause that the receiver asks for.
+    pub wait: Duration,
+}
+
+impl From<Reason> for NotAccepted {
+    fn from(reason: Reason) -> NotAccepted {
+        NotAccepted { reason, wait: Duration::ZERO }
+    }
+}
+
+/// One attempt's door to its receiver.
+pub struct PushSink(Arc<Push>);
+
+struct Push {
+    flow: FlowId,
+    about: Box<str>,
+    /// What is not accepted can be read again.
+    resumes: bool,
+    /// That, or its sender still has it.
+    comes_again: bool,
+    receiver: Box<dyn Receiver>,
+    checkpoints: Arc<dyn Checkpoints>,
+    world: Arc<dyn World>,
+    stops: watch::Sender<bool>,
+    trouble: watch::Sender<Option<Reason>>,
+}
+
+impl PushSink {
+    /// Nothing is sent before the first write.
+    pub fn new(
+        spec: &Spec,
+        receiver: Box<dyn Receiver>,
+        checkpoints: Arc<dyn Checkpoints>,
+        world: Arc<dyn World>,
+    ) -> PushSink {
+        let (flow, resumes, (stops, trouble)) =
+            (spec.id.clone(), promise(spec).replay == Replay::Repeats, Default::default());
+        PushSink(Arc::new(Push {
+            flow,
+            about: about(spec),
+            resumes,
+            comes_again: resumes || spec.source.ingest.is_some(),
+            receiver,
+            checkpoints,
+            world,
+            stops,
+            trouble,
+        }))
+    }
+}
+
+impl FlowSink for PushSink {
+    /// It writes nothing: a former holder's late checkpoint is still a place that the receiver has reached.
+    fn claim(&self, grant: &Grant) -> BoxFuture<'static, Result<Claimed, ClaimError>> {
+        let (push, grant) = (Arc::clone(&self.0), grant.clone());
+        Box::pin(async move {
+            let latest = push.checkpoints.latest(grant.flow.clone()).await.map_err(ClaimError::Failed)?;
+            let Some(latest) = latest else { return Ok(Claimed { seq: 0, position: None }) };
+            let position = latest.position_for(&grant, &push.about).map_err(ClaimError::Higher)?;
+            Ok(Claimed { seq: latest.seq, position: position.map(|text| Position(text.into())) })
+        })
+    }
+
+    /// A pipeline that has ended has reset its connection, so nothing is left to keep out.
+    fn fence(&self, _: &Grant) -> BoxFuture<'static, Result<(), ClaimError>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> BoxFuture<'static, Written> {
+        let (push, grant) = (Arc::clone(&self.0), permit.grant.clone());
+        Box::pin(async move {
+            let delivered = tokio::select! {
+                biased;
+                () = ended(&*push.world, Some(&grant.validity)) => {
+                    Err(Reason::new(Code::LeaseDoubtful, "the session's validity ended before the receiver had answered"))
+                }
+                delivered = push.deliver(&grant, seq, lines(&batch)) => delivered,
+            };
+            if let Err(reason) = delivered {
+                return Written::Failed(reason);
+            }
+            if let Some(Position(position)) = batch.position {
+                let (about, position) = (push.about.to_string(), position.into());
+                push.checkpoints
+                    .settled(&grant, Checkpoint { token: grant.token, seq, origin: grant.origin, about, position });
+            }
+            Written::Settled { rows: batch.rows.len() as u64, rejected: batch.rejected.len() as u64 }
+        })
+    }
+
+    fn stops(&self) -> bool {
+        self.0.stops.send_if_modified(|stops| !std::mem::replace(stops, true));
+        self.0.resumes
+    }
+
+    fn finish(&self) -> Option<BoxFuture<'static, ()>> {
+        Some(self.0.checkpoints.flush(self.0.flow.clone()))
+    }
+
+    fn remark(&self) -> Option<Reason> {
+        self.0.trouble.borrow().clone()
+    }
+}
+
+impl Push {
+    /// A batch that does not come again is kept through a refusal, too.
+    async fn deliver(&self, grant: &Grant, seq: u64, body: Bytes) -> Result<(), Reason> {
+        let key = format!("{}:{}:{seq}", grant.flow, grant.token);
+        let (mut dice, mut stops) = (Dice::from_seed(0).fork(&key), self.stops.subscribe());
+        for failures in (1..).take_while(|_| !body.is_empty()) {
+            let answer =
+                self.world.within(ANSWER_WITHIN, self.receiver.post(&key, body.clone(), &grant.validity)).await;
+            let silent = || {
+                Err(Reason::new(
+                    Code::SinkUnreachable,
+                    format!("the receiver does not answer within {ANSWER_WITHIN:?}"),
+                )
+                .into())
+            };
+            let may_be_too_large = body.len() > SMALL && (answer.is_none() || failures >= 3);
+            let Err(NotAccepted { reason, wait }) = answer.unwrap_or_else(silent) else { break };
+            // The next attempt begins with half as much.
+            if (reason.code == Code::SinkRefuses || may_be_too_large && wait.is_zero()) && self.comes_again {
+                return Err(reason);
+            }
+            self.trouble.send_replace(Some(reason.clone()));
+            if self.world.within(wait.max(backoff(failures, &mut dice)), stops.wait_for(|stops| *stops)).await.is_some()
+            {
+                return Err(reason);
+            }
+        }
+        self.trouble.send_replace(None);
+        Ok(())
+    }
+}
+
+/// A message of JSON may have come with line breaks between its parts.
+fn lines(batch: &Batch) -> Bytes {
+    let mut body = Vec::with_capacity(batch.rows.weight());
+    for record in batch.rows.iter().map(|row| readable(&[], row.iter())) {
+        body.extend(record.bytes().map(|byte| if byte == b'\n' { b' ' } else { byte }));
+        body.push(b'\n');
+    }
+    body.into()
+}

@@ -1,0 +1,122 @@
+//! Records that are sent here. Whoever sends them is answered when they are durable.
+
+use std::{
+    collections::HashMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    task::{Context, Poll, ready},
+};
+
+use bytes::Bytes;
+use tenure_core::{
+    flow::{Reason, reason::Code},
+    id::FlowId,
+};
+use tokio::sync::{mpsc, oneshot};
+
+use super::{Chunk, End, Source};
+use crate::secret::is_same;
+
+/// So many bodies may wait for one flow.
+const WAITING_MAX: usize = 16;
+
+/// The flows of a node that take records now. Clones share it.
+#[derive(Clone, Default)]
+pub struct Inlets(Arc<Mutex<HashMap<FlowId, Inlet>>>);
+
+#[derive(Clone)]
+struct Inlet {
+    token: Arc<str>,
+    posts: mpsc::Sender<Post>,
+}
+
+struct Post {
+    body: Bytes,
+    tell: oneshot::Sender<Ingested>,
+}
+
+/// What became of a body.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Ingested {
+    /// Its records are durable.
+    Stored,
+    /// Nothing of it was taken: the flow does not run here now.
+    NotHere,
+    /// Nothing was taken.
+    WrongToken,
+    /// Nothing was taken: too many wait.
+    Busy,
+    /// The flow ended over it; some of it may be stored.
+    Unknown,
+}
+
+impl Inlets {
+    /// Hands a body to that flow.
+    pub async fn post(&self, flow: &FlowId, token: &str, body: Bytes) -> Ingested {
+        let Some(inlet) = self.all().get(flow).cloned() else { return Ingested::NotHere };
+        if !is_same(token, &inlet.token) {
+            return Ingested::WrongToken;
+        }
+        let (tell, told) = oneshot::channel();
+        match inlet.posts.try_send(Post { body, tell }) {
+            Ok(()) => told.await.unwrap_or(Ingested::Unknown),
+            Err(mpsc::error::TrySendError::Full(_)) => Ingested::Busy,
+            Err(mpsc::error::TrySendError::Closed(_)) => Ingested::NotHere,
+        }
+    }
+
+    pub(super) fn open(&self, flow: &FlowId, token: &str) -> Box<dyn Source> {
+        let (posts, waiting) = mpsc::channel(WAITING_MAX);
+        self.all().insert(flow.clone(), Inlet { token: token.into(), posts });
+        Box::new(Feed { flow: flow.clone(), inlets: self.clone(), waiting, taken: Vec::new() })
+    }
+
+    fn all(&self) -> MutexGuard<'_, HashMap<FlowId, Inlet>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl std::fmt::Debug for Inlets {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_set().entries(self.all().keys()).finish()
+    }
+}
+
+/// Hands over all bodies that wait, and no more until those are settled. The pipeline polls again when they are.
+struct Feed {
+    flow: FlowId,
+    inlets: Inlets,
+    waiting: mpsc::Receiver<Post>,
+    taken: Vec<Post>,
+}
+
+impl Source for Feed {
+    fn poll_next(&mut self, cx: &mut Context<'_>, take: &mut dyn FnMut(Chunk<'_>)) -> Poll<Result<(), Reason>> {
+        if !self.taken.is_empty() {
+            return Poll::Pending;
+        }
+        if ready!(self.waiting.poll_recv_many(cx, &mut self.taken, WAITING_MAX)) == 0 {
+            return Poll::Ready(Err(Reason::new(Code::SourceClosed, "a later attempt takes the flow's records")));
+        }
+        self.taken.iter_mut().for_each(|post| take(Chunk { bytes: &std::mem::take(&mut post.body), end: End::Record }));
+        Poll::Ready(Ok(()))
+    }
+
+    fn settled(&mut self) {
+        self.taken.drain(..).for_each(|post| _ = post.tell.send(Ingested::Stored));
+    }
+
+    fn poll_close(&mut self, _: &mut Context<'_>) -> Poll<()> {
+        if self.taken.is_empty() { Poll::Ready(()) } else { Poll::Pending }
+    }
+}
+
+impl Drop for Feed {
+    fn drop(&mut self) {
+        self.waiting.close();
+        std::iter::from_fn(|| self.waiting.try_recv().ok()).for_each(|post| _ = post.tell.send(Ingested::NotHere));
+        let mut all = self.inlets.all();
+        if all.get(&self.flow).is_some_and(|inlet| inlet.posts.is_closed()) {
+            all.remove(&self.flow);
+        }
+    }
+}

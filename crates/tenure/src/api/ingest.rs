@@ -1,0 +1,190 @@
+//! POSTs for flows with the source `ingest`. Any server takes one and hands it to the holder, which checks its token.
+
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+use axum::{
+    Router,
+    body::{Body, Bytes, HttpBody as _},
+    extract::State,
+    http::{HeaderMap, Method, StatusCode, header},
+    middleware,
+    routing::post,
+};
+use tenure_connect::source::ingest::{Ingested, Inlets};
+use tenure_core::{id::FlowId, record::Desired};
+use tokio::time::{Instant, sleep};
+
+use super::{
+    access,
+    backend::{ApiSettings, Backend},
+    problem::{PERHAPS, Problem},
+    request::{self, Path},
+};
+use crate::identity::http::NeighbourClients;
+
+/// Where a node takes what a server hands on.
+pub(super) const INLETS: &str = "/internal/inlets/";
+/// The sender's token, beside the server's own.
+const TOKEN: &str = "tenure-ingest-token";
+/// Three times the largest batch of an `http` sink.
+const BODY_MAX: usize = 16 * 1024 * 1024;
+/// A larger body is read only when the holder has taken an empty one with its token.
+const UNCHECKED_MAX: u64 = 64 * 1024;
+/// A flow that has just been made, or moves, is waited for.
+const HOLDER_WITHIN: Duration = Duration::from_secs(5);
+const LOOK_EVERY: Duration = Duration::from_millis(25);
+/// Less than an `http` sink waits.
+const STORED_WITHIN: Duration = Duration::from_secs(20);
+/// How a node says what became of a body.
+const STATUSES: [(Ingested, StatusCode); 4] = [
+    (Ingested::Stored, StatusCode::NO_CONTENT),
+    (Ingested::NotHere, StatusCode::MISDIRECTED_REQUEST),
+    (Ingested::WrongToken, StatusCode::PROXY_AUTHENTICATION_REQUIRED),
+    (Ingested::Busy, StatusCode::TOO_MANY_REQUESTS),
+];
+
+struct Door {
+    backend: Arc<dyn Backend>,
+    settings: ApiSettings,
+    /// Made when it is first needed.
+    neighbours: OnceLock<Option<NeighbourClients>>,
+}
+
+/// `/data/FLOW`. It asks for the flow's token and no other.
+pub(super) fn public(backend: Arc<dyn Backend>, settings: &ApiSettings) -> Router {
+    let door = Door { backend, settings: settings.clone(), neighbours: OnceLock::new() };
+    let only_post =
+        async || Problem::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", "records are sent by POST");
+    Router::new().route("/data/{id}", post(take).fallback(only_post)).with_state(Arc::new(door))
+}
+
+pub(super) fn between_nodes(settings: &ApiSettings) -> Router {
+    Router::new()
+        .route(&format!("{INLETS}{{id}}"), post(take_here))
+        .route_layer(middleware::from_fn_with_state(settings.clone(), access::shown))
+        .with_state(settings.inlets.clone())
+}
+
+async fn take_here(
+    State(inlets): State<Inlets>,
+    Path(id): Path<FlowId>,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<StatusCode, Problem> {
+    let token = headers.get(TOKEN).and_then(|token| token.to_str().ok()).unwrap_or_default();
+    let became = inlets.post(&id, token, request::body_up_to(body, BODY_MAX).await?).await;
+    Ok(STATUSES.iter().find(|(it, _)| *it == became).map_or(StatusCode::SERVICE_UNAVAILABLE, |(_, status)| *status))
+}
+
+async fn take(
+    State(door): State<Arc<Door>>,
+    Path(id): Path<FlowId>,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<StatusCode, Problem> {
+    let shown = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()).ok_or_else(wrong_token)?;
+    let token = shown
+        .split_once(' ')
+        .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))
+        .map_or(shown, |(_, token)| token.trim());
+    if headers.get(header::CONTENT_ENCODING).is_some_and(|encoding| encoding != "identity") {
+        return Err(Problem::new(
+            StatusCode::UNSUPPORTED_MEDIA_TYPE,
+            "compressed",
+            "send the records without compression",
+        ));
+    }
+    door.wait_for(&id).await?;
+    if body.size_hint().upper().is_none_or(|length| length > UNCHECKED_MAX) {
+        deliver(&door, &id, token, Bytes::new()).await?;
+    }
+    deliver(&door, &id, token, request::body_up_to(body, BODY_MAX).await?).await
+}
+
+fn wrong_token() -> Problem {
+    Problem::new(StatusCode::UNAUTHORIZED, "token_required", "send the flow's token as `Authorization: Bearer TOKEN`")
+}
+
+async fn deliver(door: &Door, id: &FlowId, token: &str, body: Bytes) -> Result<StatusCode, Problem> {
+    let later = |code, detail: &str| Problem::new(StatusCode::SERVICE_UNAVAILABLE, code, detail).retry_after(1);
+    let until = Instant::now() + HOLDER_WITHIN;
+    loop {
+        let became = match door.holder(id)? {
+            Some(holder) => tokio::time::timeout(STORED_WITHIN, door.hand_to(holder, id, token, body.clone()))
+                .await
+                .unwrap_or(Ingested::Unknown),
+            None => Ingested::NotHere,
+        };
+        match became {
+            Ingested::Stored => return Ok(StatusCode::NO_CONTENT),
+            Ingested::NotHere if Instant::now() < until => sleep(LOOK_EVERY).await,
+            Ingested::NotHere => return Err(later("no_home", "the flow does not run now")),
+            Ingested::WrongToken => return Err(wrong_token()),
+            Ingested::Busy => return Err(later("busy", "too many bodies wait for this flow")),
+            Ingested::Unknown => {
+                return Err(later("outcome_unknown", "the flow was interrupted; send it again").changed(PERHAPS));
+            }
+        }
+    }
+}
+
+enum Holder {
+    Here,
+    /// The address of its API.
+    At(String),
+}
+
+impl Door {
+    /// This server may hear of a flow a moment after its sender does.
+    async fn wait_for(&self, id: &FlowId) -> Result<(), Problem> {
+        let until = Instant::now() + HOLDER_WITHIN / 5;
+        while Instant::now() < until && self.holder(id).is_err_and(|problem| problem.status == 404) {
+            sleep(LOOK_EVERY).await;
+        }
+        self.holder(id).map(drop)
+    }
+
+    fn holder(&self, id: &FlowId) -> Result<Option<Holder>, Problem> {
+        let is_current = self.backend.ready().is_ok();
+        let snapshot = self.backend.read_model().snapshot();
+        let Some(flow) =
+            snapshot.flow(self.backend.now(), id).filter(|it| it.record.value.document.source.ingest.is_some())
+        else {
+            return if is_current {
+                Err(Problem::new(StatusCode::NOT_FOUND, "flow_not_found", format!("no flow {id} takes records")))
+            } else {
+                Ok(None)
+            };
+        };
+        if flow.record.value.desired == Desired::Terminated {
+            return Err(Problem::new(StatusCode::GONE, "flow_ended", format!("{id} has ended")));
+        }
+        let held = flow.held().zip(flow.holder);
+        Ok(held.map(
+            |(held, node)| if held.node == *self.backend.me() { Holder::Here } else { Holder::At(node.api.clone()) },
+        ))
+    }
+
+    async fn hand_to(&self, holder: Holder, id: &FlowId, token: &str, body: Bytes) -> Ingested {
+        let Holder::At(api) = holder else { return self.settings.inlets.post(id, token, body).await };
+        let make = || NeighbourClients::new(self.backend.me().as_str(), self.settings.identity.clone()).ok();
+        let Some(neighbours) = self.neighbours.get_or_init(make) else { return Ingested::NotHere };
+        for node in neighbours.urls(&api) {
+            let Ok(call) = neighbours.call(Method::POST, &node, &format!("{INLETS}{id}"), None) else { continue };
+            match call.header(TOKEN, token).body(body.clone()).send().await {
+                Ok(answer) => {
+                    return STATUSES
+                        .iter()
+                        .find(|(_, it)| *it == answer.status())
+                        .map_or(Ingested::Unknown, |(it, _)| *it);
+                }
+                Err(error) if error.is_connect() => (),
+                Err(_) => return Ingested::Unknown,
+            }
+        }
+        Ingested::NotHere
+    }
+}
