@@ -39,7 +39,7 @@ The project's chores.
                        with the coordinator killed at each step. Prints each command and its answer
   cargo xtask bench    the benchmarks: `copy`, feeds into PostgreSQL beside its own \\copy, `insert_many`, the same for
                        MongoDB, `cold_start` of 10,000 flows, `failover`, how long the feeds of a killed process have no
-                       reader, what an open `dashboard` costs, a `catalog` of 100,000 rows, `directors`;
+                       reader, what an open `dashboard` costs, a `catalog` of 100,000 rows, `directors`, `dps`;
                        `cargo xtask bench copy` runs one of them
   cargo xtask dist     what people install, in target/dist: a tarball, a Debian package, and an image where
                        one can be built; unpacks them and runs the demo that is in them; with `--tested` of the
@@ -176,8 +176,12 @@ fn with_catalog(seeds: u64) -> String {
 }
 
 /// The largest process tests are smaller in CI: `cargo xtask test` runs them whole.
-const CI_SIZES: &[(&str, &str)] =
-    &[("TENURE_TEST_FREEZES", "8"), ("TENURE_TEST_OUTAGE", "20"), ("TENURE_TEST_SERVICES", "1000")];
+const CI_SIZES: &[(&str, &str)] = &[
+    ("TENURE_TEST_FREEZES", "8"),
+    ("TENURE_TEST_OUTAGE", "20"),
+    ("TENURE_TEST_SERVICES", "1000"),
+    ("TENURE_TEST_TRANSFERS", "100"),
+];
 
 /// Everything is tried on the build that the tests have made, so that nothing is compiled twice. A release is built, and
 /// hunted through, by the long run.
@@ -201,7 +205,8 @@ fn ci(long: bool) -> Result<(), Failed> {
     Ok(())
 }
 
-const BENCHMARKS: [&str; 7] = ["copy", "insert_many", "cold_start", "failover", "dashboard", "catalog", "directors"];
+const BENCHMARKS: [&str; 8] =
+    ["copy", "insert_many", "cold_start", "failover", "dashboard", "catalog", "directors", "dps"];
 
 fn bench(only: Option<&str>) -> Result<(), Failed> {
     if let Some(only) = only.filter(|only| !BENCHMARKS.contains(only)) {

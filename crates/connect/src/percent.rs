@@ -17,3 +17,8 @@ pub(crate) fn encoded(text: &str, stays: impl Fn(u8) -> bool) -> String {
     }
     encoded
 }
+
+/// What an encoded segment stands for.
+pub fn decoded(text: &str) -> String {
+    percent_encoding::percent_decode_str(text).decode_utf8_lossy().into_owned()
+}

@@ -13,6 +13,7 @@
 //! 8. [`upstream`]: how fast connections to one host are opened.
 //! 9. [`catalog`]: how flows follow a list of feeds.
 //! 10. [`director`]: where services and flows are, without a store.
+//! 11. [`transfer`]: flows that a dataspace's control plane starts and ends.
 
 pub mod calendar;
 pub mod catalog;
@@ -33,4 +34,5 @@ pub mod placement;
 pub mod record;
 pub mod release;
 pub mod token;
+pub mod transfer;
 pub mod upstream;

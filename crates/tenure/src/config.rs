@@ -2,6 +2,7 @@
 //! defaults. [`RawConfig`] is as given; [`Config`] can only be right.
 
 mod director;
+mod dps;
 mod ecs;
 mod file;
 mod name;
@@ -23,6 +24,7 @@ use tenure_core::{director::BaseUrl, flow::spec::Span, id::NodeName, session::Ti
 use self::raw::LABEL;
 pub use self::{
     director::{DIRECTOR, DirectorConfig, RawDirector},
+    dps::{DpsConfig, RawDps},
     raw::{RawConfig, RawExec},
     store::{DatabaseKind, DynamoDbStore, JournalDatabase, PostgresStore, StoreKind, schema},
 };
@@ -105,6 +107,8 @@ pub struct Config {
     pub exec: BTreeMap<String, Vec<String>>,
     /// How many new connections the flows' upstreams accept, by `host` or `host:port`.
     pub connection_limits: BTreeMap<String, Limit>,
+    /// The data plane; servers only heed it.
+    pub dps: DpsConfig,
     /// What whoever runs the node should know, though it can run.
     pub warnings: Vec<String>,
 }
@@ -262,6 +266,8 @@ impl RawConfig {
         }
         let directors = self.directors.iter().flatten().map(|url| BaseUrl::new(url)).collect::<Result<_, _>>();
         let directors = noted(directors.map_err(|why| format!("directors: {why}")), Vec::new(), &mut wrong);
+        let dps =
+            if role == Role::Worker { RawDps::default() } else { self.dps }.check(certificates.is_some(), &mut wrong);
         let exec = commands(self.exec, &mut wrong);
         if !wrong.is_empty() {
             return Err(wrong);
@@ -295,6 +301,7 @@ impl RawConfig {
             starts_per_second,
             timing,
             exec,
+            dps,
             connection_limits: self.connection_limits,
             warnings: Vec::new(),
         })

@@ -68,6 +68,7 @@ pub(super) fn is_kept_by(flow: &Flow, owner: &Owner) -> bool {
 pub(super) fn foreign(flow: &Flow, owner: &Owner, adopt: bool, state: &ClusterState) -> Option<String> {
     match state.owner_of(flow) {
         Some(other) if other != owner => Some(format!("the id belongs to the catalog {}", other.catalog)),
+        None if flow.transfer.is_some() => Some("the id belongs to a transfer of a control plane".to_owned()),
         None if !adopt => Some("a flow of this id is there already; `adopt: true` takes it over".to_owned()),
         Some(_) | None => None,
     }

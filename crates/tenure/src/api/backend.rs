@@ -16,6 +16,10 @@ use tenure_core::{
     moment::Moment,
     record::Cordon,
     release::Unread,
+    transfer::{
+        TransferState,
+        rules::{Denial, Signal},
+    },
 };
 use tokio::sync::watch;
 
@@ -86,6 +90,41 @@ pub trait CatalogBackend: Send + Sync {
     /// Makes a new key, and seals every record with it. Returns how many there were. With `force`, keys that no secret
     /// of this node opens are given up.
     fn rekey(&self, force: bool) -> BoxFuture<'_, Result<usize, Refusal>>;
+}
+
+/// What the data plane needs of a server.
+pub trait TransferBackend: Backend {
+    /// Carries out a control plane's call about the transfer with that flow. A stop is waited for so long.
+    fn signal(
+        &self,
+        flow: FlowId,
+        signal: Signal,
+        stop_within: Duration,
+    ) -> BoxFuture<'_, Result<Signaled, NotSignaled>>;
+}
+
+/// The answer to such a call.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Signaled {
+    /// The state that it has led to.
+    pub state: TransferState,
+    /// The transfer's profile.
+    pub profile: String,
+    /// With what a consumer's data is sent, where the call asks for its address.
+    pub token: Option<String>,
+}
+
+/// Why there is none.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum NotSignaled {
+    /// By the rules.
+    Denied(Denial),
+    /// By the cluster, and a repeat would not help.
+    Refused(Refusal),
+    /// The stop is written, and not true yet.
+    StopPending,
+    /// The store does not answer; a repeat finds out what became of it.
+    Unavailable,
 }
 
 /// What people say about a catalog.
@@ -197,6 +236,8 @@ pub enum Refusal {
     OlderNode(Unread),
     /// The flow belongs to that catalog. Nothing was changed.
     Owned(CatalogName),
+    /// The flow, or its id, belongs to a control plane. Nothing was changed.
+    Transfer,
     /// The source of a catalog gave no whole list. Nothing was changed.
     Unreadable(String),
     /// The flow's or cluster's state does not allow it. Nothing was changed.
@@ -218,6 +259,9 @@ impl fmt::Display for Refusal {
             Refusal::Raced => f.write_str("something else changed the record at the same moment"),
             Refusal::OlderNode(unread) => write!(f, "{unread}"),
             Refusal::Owned(catalog) => write!(f, "it belongs to the catalog {catalog}; change or remove its row there"),
+            Refusal::Transfer => {
+                f.write_str("flows named dps.* are transfers, which their control plane starts and ends")
+            }
             Refusal::Unreadable(why) => write!(f, "the list cannot be read: {why}"),
             Refusal::NotNow(why) | Refusal::Invalid(why) => f.write_str(why),
             Refusal::Unavailable(why) => write!(f, "the cluster takes no writes now: {why}"),

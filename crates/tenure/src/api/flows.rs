@@ -217,6 +217,9 @@ pub(super) fn forecast(snapshot: &ClusterSnapshot, spec: &Spec) -> OutcomeView {
     };
     let owner = snapshot.records().flows.get(&spec.id).and_then(|flow| snapshot.owner_of(&flow.value));
     let result = match (owner, unread(spec.document(), snapshot.records().versions())) {
+        _ if snapshot.records().flows.get(&spec.id).is_some_and(|flow| flow.value.transfer.is_some()) => {
+            Err(Refusal::Transfer)
+        }
         (Some(catalog), _) => Err(Refusal::Owned(catalog.clone())),
         (None, Some(unread)) if effect != ApplyEffect::Unchanged => Err(Refusal::OlderNode(unread)),
         _ => Ok((effect, at)),

@@ -9,6 +9,7 @@ mod dashboard;
 pub mod condition;
 pub mod backend;
 pub mod director;
+pub mod dps;
 mod exposition;
 mod flows;
 mod guard;

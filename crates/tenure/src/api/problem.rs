@@ -160,6 +160,8 @@ impl From<Refusal> for Problem {
                 .hint(format!("upgrade every node to release {} or later, or leave it out until then", unread.since)),
             Refusal::Owned(_) => Problem::new(StatusCode::CONFLICT, "owned", detail)
                 .hint("`tenure flow suspend` stops it, whatever its row says"),
+            Refusal::Transfer => Problem::new(StatusCode::CONFLICT, "owned", detail)
+                .hint("without the control plane: POST /dataflows/ID/terminate at dps.listen"),
             Refusal::Unreadable(_) => Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "list_unreadable", detail),
             Refusal::NotNow(_) => Problem::new(StatusCode::CONFLICT, "not_now", detail),
             Refusal::Invalid(_) => Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "invalid", detail),

@@ -137,7 +137,8 @@ impl Apply {
     async fn remove(&self, client: &Client, all: &Gathered, done: &mut Done) -> Result<(), Failure> {
         let kept: BTreeSet<&str> = all.found.iter().map(|f| f.spec.id.as_str()).collect();
         let (_, flows) = client.flows(&[]).await?;
-        let unowned = flows.into_iter().filter(|flow| flow.catalog.is_none()).map(|flow| flow.id);
+        let unowned =
+            flows.into_iter().filter(|flow| flow.catalog.is_none() && flow.transfer.is_none()).map(|flow| flow.id);
         let surplus: Vec<String> = unowned.filter(|id| !kept.contains(id.as_str())).collect();
         for file in &all.passed_over {
             let there = perhaps_documents(file);

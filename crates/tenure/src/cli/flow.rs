@@ -179,7 +179,9 @@ struct Listed<'a> {
 }
 
 async fn ls(client: &Client, filter: &[(&str, String)], wide: bool) -> Result<(), Failure> {
-    let (revision, flows) = client.flows(filter).await?;
+    let (revision, mut flows) = client.flows(filter).await?;
+    // Thousands are kept, for their control planes' sake.
+    flows.retain(|flow| !filter.is_empty() || flow.transfer.is_none() || flow.state != StateView::Terminated);
     if client.format != Format::Table {
         return show::list(client.format, &Listed { revision, flows: &flows }, &flows);
     }

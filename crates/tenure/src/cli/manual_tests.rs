@@ -18,6 +18,7 @@ const PAGES: &[&str] = &[
     "docs/operating.md",
     "docs/flows.md",
     "docs/catalog.md",
+    "docs/dataspace.md",
     "docs/directors.md",
     "docs/failover.md",
     "docs/hosts.md",
@@ -107,7 +108,7 @@ fn every_example_of_a_catalog_makes_a_flow_of_a_row() {
 
 #[test]
 fn every_example_of_settings_is_taken() {
-    for page in ["docs/operating.md", "docs/flows.md"] {
+    for page in ["docs/operating.md", "docs/flows.md", "docs/dataspace.md"] {
         let all = examples(page, "toml");
         assert!(!all.is_empty());
         for example in all {

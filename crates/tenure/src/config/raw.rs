@@ -6,7 +6,7 @@ use clap::Args;
 use serde::Deserialize;
 use tenure_core::{flow::spec::Span, upstream::Limit};
 
-use super::{LogFormat, Role, file};
+use super::{LogFormat, RawDps, Role, file};
 use crate::identity::secret::{Secrets, VARIABLE};
 
 /// A label as it is given on the command line.
@@ -129,6 +129,9 @@ pub struct RawConfig {
     /// How many new connections hosts accept; in the file only: `[connection-limits]`.
     #[arg(skip)]
     pub connection_limits: BTreeMap<String, Limit>,
+    /// The data plane for control planes of dataspaces; in the file only: `[dps]`.
+    #[arg(skip)]
+    pub dps: RawDps,
 }
 
 /// A command that the operator lists.
@@ -208,6 +211,7 @@ impl RawConfig {
             heartbeat: self.heartbeat.or(file.heartbeat),
             election_min: self.election_min.or(file.election_min),
             election_max: self.election_max.or(file.election_max),
+            dps: file.dps,
             exec: file.exec,
             connection_limits: file.connection_limits,
         }

@@ -3,7 +3,7 @@
 //!
 //! | key | record | written by |
 //! | --- | --- | --- |
-//! | `flow/ID` | [`Flow`](tenure_core::record::Flow) | people, through the API, or its catalog; its holder completes it; the coordinator forgets it |
+//! | `flow/ID` | [`Flow`](tenure_core::record::Flow) | people, through the API, its catalog or its control plane; its holder completes it; the coordinator forgets it |
 //! | `node/NAME` | [`Node`](tenure_core::record::Node), tied to the node's lease | the node |
 //! | `cordon/NAME` | [`Cordon`](tenure_core::record::Cordon) | people |
 //! | `office` | the coordinator's name, tied to its lease | whoever wins it |
@@ -28,6 +28,7 @@ mod properties;
 pub mod restore;
 pub mod sealing;
 pub mod sessions;
+pub mod transfers;
 pub mod decode_watch;
 
 pub use bytes::{Undecodable, decode, encode};

@@ -53,6 +53,9 @@ pub fn applied(seen: Option<Seen<'_>>, document: &Document) -> Result<Option<(Ap
     let Some(seen @ Seen { flow: there, at_rest, .. }) = seen else {
         return Ok(Some((ApplyEffect::Created, Flow::new(document.clone()))));
     };
+    if there.transfer.is_some() {
+        return Err(Refusal::Transfer);
+    }
     if there.forget {
         return Err(Refusal::NotNow(format!("{} is being removed; apply it again when it is gone", document.id)));
     }
@@ -115,6 +118,9 @@ pub fn changed(
 ) -> Result<Option<Flow>, Refusal> {
     let there = seen.flow;
     let not_now = |why: &str| Err(Refusal::NotNow(format!("{id} {why}")));
+    if there.transfer.is_some() && !leaves_the_transfer_alone(there, change) {
+        return Err(Refusal::Transfer);
+    }
     if there.forget && !matches!(change, FlowChange::Forget { .. }) {
         return not_now("is being removed");
     }
@@ -149,6 +155,16 @@ pub fn changed(
         FlowChange::Forget { force } if there.forget => Ok(stopped(seen, Desired::Terminated, *force)),
         FlowChange::Forget { force } => Ok(Some(forgotten(there, *force))),
     }
+}
+
+/// People move and restart a transfer's flow, and force a stop that is under way.
+fn leaves_the_transfer_alone(there: &Flow, change: &FlowChange) -> bool {
+    matches!(
+        (change, there.desired),
+        (FlowChange::Move { .. } | FlowChange::Restart { .. }, _)
+            | (FlowChange::Suspend { force: true }, Desired::Suspended)
+            | (FlowChange::Terminate { force: true }, Desired::Terminated)
+    )
 }
 
 /// The record of a flow that is to be removed. There is no asking once more when it is gone, so an earlier force does

@@ -1,6 +1,7 @@
 //! What the API asks of a server, answered from the read model and the store.
 
 mod catalogs;
+mod transfers;
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,6 +20,7 @@ use tenure_core::{
     record::{Cordon, Flow},
     release::unread,
     session::Standing,
+    transfer::ID_PREFIX,
 };
 use tenure_store::{Store, TXN_BYTES_MAX, Txn};
 
@@ -70,6 +72,8 @@ pub struct ServerBackend {
     pub keys: Arc<ClusterKeys>,
     /// Who reads catalogs.
     pub lister: Lister,
+    /// Control planes call here, so the ids of transfers are theirs.
+    pub is_data_plane: bool,
 }
 
 impl Backend for ServerBackend {
@@ -201,7 +205,7 @@ impl ServerBackend {
             let cluster_state = snapshot.records();
             let plan = |spec: &Spec| {
                 let there = cluster_state.flows.get(&spec.id);
-                plan_apply(&snapshot, spec, there, only_if)
+                plan_apply(&snapshot, spec, there, only_if, self.is_data_plane)
             };
             specs.iter().map(plan).collect()
         };
@@ -234,7 +238,7 @@ impl ServerBackend {
             };
             let planned = {
                 let snapshot = self.read_model.snapshot();
-                plan_apply(&snapshot, spec, there.as_ref(), only_if)
+                plan_apply(&snapshot, spec, there.as_ref(), only_if, self.is_data_plane)
             };
             let planned = match planned {
                 Ok(planned) => planned,
@@ -338,6 +342,7 @@ fn plan_apply(
     spec: &Spec,
     there: Option<&Stored<Arc<Flow>>>,
     only_if: &IfMatch,
+    is_data_plane: bool,
 ) -> Result<Planned, ApplyOutcome> {
     let settled = |result| Err(ApplyOutcome { flow: spec.id.clone(), result });
     let has = there.map_or(Revision(0), |s| s.modified);
@@ -346,6 +351,9 @@ fn plan_apply(
     }
     if let Some(catalog) = there.and_then(|there| snapshot.owner_of(&there.value)) {
         return settled(Err(Refusal::Owned(catalog.clone())));
+    }
+    if is_data_plane && there.is_none() && spec.id.as_str().starts_with(ID_PREFIX) {
+        return settled(Err(Refusal::Transfer));
     }
     let cluster_state = snapshot.records();
     let seen = there.map(|there| requests::Seen::within(cluster_state, &spec.id, there));

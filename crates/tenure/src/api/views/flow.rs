@@ -53,6 +53,9 @@ pub struct FlowLine {
     /// The catalog that it belongs to, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub catalog: Option<String>,
+    /// The transfer of a control plane that it carries out.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub transfer: Option<String>,
     /// How it is doing: `needs_you`, `retrying`, `notable`, `starting`, `stopping`, `stopped` or `running`.
     #[serde(default)]
     pub condition: String,
@@ -244,6 +247,7 @@ impl FlowLine {
             generation: flow.record.modified.0,
             labels: flow.record.value.document.labels.clone(),
             catalog: flow.catalog.map(ToString::to_string),
+            transfer: flow.record.value.transfer.as_ref().map(|transfer| transfer.id.clone()),
             condition: flow.condition.as_str().to_owned(),
             down_for_ms: flow.down_for.map(milliseconds),
             last_record_age_ms: status.and_then(|status| status.last_record_age(now)).map(milliseconds),

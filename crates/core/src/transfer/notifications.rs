@@ -1,0 +1,93 @@
+//! Telling a control plane that a transfer is complete. There is no queue: what is complete and not marked as notified is
+//! due, so the next coordinator goes on with the same messages.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use super::{FoundTransfer, TransferState};
+use crate::{
+    cluster_state::ClusterState, director::BaseUrl, flow::supervisor::backoff_span, id::FlowId, moment::Moment,
+};
+
+/// A notification can overtake our answer to `start`, and is refused then. After so long a refusal is meant.
+const REFUSED_FOR: Duration = Duration::from_secs(60);
+const AT_ONCE: usize = 32;
+
+/// A message that is due.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Notification {
+    /// The transfer, as its control plane spells it.
+    pub transfer: String,
+    /// What the message's id is made of: the same with each try.
+    pub message: String,
+    /// Where the transfer's own message wanted it.
+    pub callback: Option<BaseUrl>,
+}
+
+/// What became of one try.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Delivery {
+    /// 2xx.
+    Accepted,
+    /// 3xx or 4xx.
+    Refused,
+    /// 5xx, or no answer: it is tried without end.
+    Failed,
+}
+
+/// The tries of one coordinator.
+#[derive(Debug, Default)]
+pub struct NotificationSchedule(BTreeMap<FlowId, Tries>);
+
+#[derive(Debug, Default)]
+struct Tries {
+    count: u32,
+    next: Moment,
+    is_under_way: bool,
+    refused_since: Option<Moment>,
+}
+
+impl NotificationSchedule {
+    /// What is to be sent now. Each ends in [`NotificationSchedule::tried`].
+    pub fn due(&mut self, now: Moment, state: &ClusterState) -> Vec<(FlowId, Notification)> {
+        let (mut before, mut due) = (std::mem::take(&mut self.0), Vec::new());
+        let room = AT_ONCE.saturating_sub(before.values().filter(|tries| tries.is_under_way).count());
+        let is_due = |it: &FoundTransfer<'_>| !it.transfer.notified && it.reached() == TransferState::Completed;
+        for (records, FoundTransfer { transfer, .. }) in FoundTransfer::all(state).filter(|(_, it)| is_due(it)) {
+            let tries = before.remove(records.id).unwrap_or_default();
+            if !tries.is_under_way && now >= tries.next {
+                let message = format!("{} completed {}", transfer.id, records.flow.created);
+                due.push((
+                    records.id.clone(),
+                    Notification { transfer: transfer.id.clone(), message, callback: transfer.callback.clone() },
+                ));
+            }
+            self.0.insert(records.id.clone(), tries);
+        }
+        due.sort_by_key(|(flow, _)| self.0[flow].next);
+        due.truncate(room);
+        due.iter().for_each(|(flow, _)| self.0.entry(flow.clone()).or_default().is_under_way = true);
+        due
+    }
+
+    /// True if the transfer is to be marked as notified. If that mark is lost, it is sent once more.
+    pub fn tried(&mut self, now: Moment, flow: &FlowId, delivery: Delivery) -> bool {
+        let tries = self.0.entry(flow.clone()).or_default();
+        (tries.count, tries.is_under_way) = (tries.count + 1, false);
+        tries.next = now.after(backoff_span(tries.count));
+        tries.refused_since = (delivery == Delivery::Refused).then(|| tries.refused_since.unwrap_or(now));
+        delivery == Delivery::Accepted || tries.refused_since.is_some_and(|since| now.since(since) >= REFUSED_FOR)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Delivery::*, *};
+
+    #[test]
+    fn a_minute_of_refusals_ends_the_tries_and_no_outage_does() {
+        let (mut notifier, flow) = (NotificationSchedule::default(), FlowId::new("f").unwrap());
+        let tries = [(0, Refused), (50, Failed), (9000, Failed), (9001, Refused), (9060, Refused), (9061, Refused)];
+        let ends = tries.map(|(second, delivery)| notifier.tried(Moment(second * 1000), &flow, delivery));
+        assert_eq!(ends, [false, false, false, false, false, true]);
+    }
+}

@@ -1,0 +1,130 @@
+//! The operator's half of a transfer's flow. A message brings the other half, and the values that the profile names.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::Deserialize;
+
+use crate::{
+    flow::{
+        Document,
+        spec::{Codec, Hello, HttpSink, Ingest, Placement, Secret, Sink, Source, Supervision, Text, placeholders},
+    },
+    id::FlowId,
+};
+
+/// What every transfer is labelled with.
+const LABELS: [&str; 3] = ["dataset", "agreement", "counterparty"];
+const VALUE_MAX: usize = 1024;
+
+/// One kind of transfer.
+#[derive(Clone, PartialEq, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Profile {
+    /// As provider: a flow document without `id` and `sink`.
+    pub send: Option<ProfileFlow>,
+    /// As consumer: one without `id` and `source`.
+    pub receive: Option<ProfileFlow>,
+}
+
+/// A flow document with one end open.
+#[derive(Clone, PartialEq, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ProfileFlow {
+    #[serde(default)]
+    labels: BTreeMap<String, String>,
+    /// The operator's own, which no message replaces.
+    #[serde(default)]
+    params: BTreeMap<String, Text>,
+    source: Option<Source>,
+    codec: Codec,
+    sink: Option<Sink>,
+    #[serde(default)]
+    placement: Placement,
+    #[serde(default)]
+    supervision: Supervision,
+}
+
+/// The end towards the other participant.
+#[derive(Debug)]
+pub enum OpenEnd {
+    /// A provider's.
+    To(HttpSink),
+    /// A consumer's, which takes POSTs with this token.
+    From(Secret),
+}
+
+impl Profile {
+    /// The flow of a transfer. `value` has what its message says under a name.
+    ///
+    /// # Errors
+    /// What is wrong with the message, or with the profile.
+    pub fn flow(&self, id: FlowId, end: OpenEnd, value: impl Fn(&str) -> Option<String>) -> Result<Document, String> {
+        let (half, side) =
+            if matches!(end, OpenEnd::To(_)) { (&self.send, "send") } else { (&self.receive, "receive") };
+        let ProfileFlow { labels, params, source, codec, sink, placement, supervision } =
+            half.clone().ok_or_else(|| format!("the profile has no `{side}`"))?;
+        let (source, sink) = match (end, source, sink) {
+            (OpenEnd::To(sink), Some(source), None) if source.ingest.is_none() => (source, Sink::Http(sink)),
+            (OpenEnd::From(token), None, Some(sink)) => {
+                (Source { ingest: Some(Ingest { token }), ..Source::default() }, sink)
+            }
+            _ => {
+                return Err(
+                    "`send` has a source that Tenure opens and no sink; `receive` has a sink and no source".to_owned()
+                );
+            }
+        };
+        let mut flow = Document { id, labels, params, source, codec, sink, placement, supervision };
+        let open = open_names(&flow);
+        if let Some(name) =
+            flow.source.url().and_then(|url| placeholders(server_of(url)).find(|name| open.contains(*name)))
+        {
+            return Err(format!(
+                "{{{name}}} would let a message choose the server that the source calls; it may stand in the path or the query"
+            ));
+        }
+        for name in open {
+            flow.params.insert(name.clone(), Text::Literal { text: strangers(&name, value(&name))? });
+        }
+        for name in LABELS {
+            flow.labels.insert(name.to_owned(), strangers(name, value(name))?);
+        }
+        let checked = flow.check().map_err(|all| all.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))?;
+        Ok(checked.into_document())
+    }
+}
+
+/// What the flow names and has no value for.
+fn open_names(flow: &Document) -> BTreeSet<String> {
+    let talk = flow.source.talk();
+    let sent = talk
+        .keepalive
+        .map(|it| &it.send)
+        .into_iter()
+        .chain(talk.answers.iter().map(|it| &it.send))
+        .filter_map(Option::as_deref);
+    let asked = flow.source.headers().filter_map(|(_, text)| text.plain()).chain(flow.source.url());
+    let texts = talk.hello.into_iter().flat_map(Hello::texts).chain(sent).chain(asked);
+    let columns =
+        flow.sink.table().into_iter().flat_map(|table| table.columns.values()).filter_map(|column| column.param());
+    let is_open = |name: &&str| !matches!(*name, "position" | "session") && !flow.params.contains_key(*name);
+    texts.flat_map(placeholders).chain(columns).filter(is_open).map(str::to_owned).collect()
+}
+
+/// A URL up to its path.
+fn server_of(url: &str) -> &str {
+    let host = url.find("://").map_or(0, |at| at + 3);
+    &url[..url[host..].find(['/', '?']).map_or(url.len(), |at| host + at)]
+}
+
+/// A line break would be a second command to the upstream, and `..` another path.
+fn strangers(name: &str, value: Option<String>) -> Result<String, String> {
+    let value =
+        value.ok_or_else(|| format!("metadata has no text or number under {name:?}, which the profile needs"))?;
+    if value.contains(char::is_control) || value == ".." || value.len() > VALUE_MAX {
+        return Err(format!(
+            "the value of {name:?} has a control character, is `..`, or is longer than {VALUE_MAX} bytes"
+        ));
+    }
+    Ok(value)
+}

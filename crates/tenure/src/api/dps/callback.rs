@@ -1,0 +1,43 @@
+//! A notification on the wire.
+
+use axum::http::{Request, header::CONTENT_TYPE};
+use futures_util::future::BoxFuture;
+use tenure_connect::{http::HttpClient, percent, reach::Reach};
+use tenure_core::transfer::{
+    TransferState,
+    notifications::{Delivery, Notification},
+};
+use tracing::info;
+
+use super::message::status;
+use crate::config::DpsConfig;
+
+/// Tries a notification once. `reach` binds what a message names, and not what the operator wrote.
+pub fn sender(config: &DpsConfig) -> impl Fn(Notification) -> BoxFuture<'static, Delivery> + Send + use<> {
+    let (configured, tls_ca) = (config.control_plane.clone(), config.tls_ca.clone());
+    let client = HttpClient::new(if configured.is_some() { Reach::Anywhere } else { Reach::public_and(&config.reach) });
+    move |Notification { transfer, message, callback }| {
+        let (client, base, tls_ca) = (client.clone(), configured.clone().or(callback), tls_ca.clone());
+        Box::pin(async move {
+            let post = async {
+                let base = base.ok_or("this server has no dps.control-plane")?;
+                let request =
+                    Request::post(format!("{base}/transfers/{}/dataflow/completed", percent::component(&transfer)));
+                let body = status(&message, &transfer, TransferState::Completed).to_string().into();
+                let request =
+                    request.header(CONTENT_TYPE, "application/json").body(body).map_err(|error| error.to_string())?;
+                client.send(request, tls_ca.as_deref()).await.map(|answer| answer.status())
+            };
+            let (delivery, why) = match post.await {
+                Ok(status) if status.is_success() => return Delivery::Accepted,
+                Ok(status) if status.is_server_error() || matches!(status.as_u16(), 408 | 429) => {
+                    (Delivery::Failed, status.to_string())
+                }
+                Ok(status) => (Delivery::Refused, status.to_string()),
+                Err(why) => (Delivery::Failed, why),
+            };
+            info!(transfer, why, "the control plane has not heard yet that a transfer is complete");
+            delivery
+        })
+    }
+}

@@ -1,0 +1,201 @@
+//! From a control plane's request to a [`Signal`], and from what became of that to an answer.
+
+use std::{sync::Arc, time::Duration};
+
+use axum::{
+    Json,
+    body::Body,
+    extract::State,
+    http::{Method, StatusCode, Uri},
+};
+use serde_json::Value;
+use tenure_connect::{percent, secret::is_same};
+use tenure_core::{
+    director::BaseUrl,
+    flow::spec::{HttpSink, Secret, Sink},
+    transfer::{
+        profile::OpenEnd,
+        rules::{Denial, NewTransfer, Signal, Verb},
+    },
+};
+use tracing::info;
+
+use super::message::{DataAddress, Message, flow_id, hashed, own_address, status};
+use crate::{
+    api::{
+        backend::{NotSignaled, TransferBackend},
+        problem::Problem,
+        request,
+    },
+    config::DpsConfig,
+};
+
+/// The one profile whose specification allows nothing but https.
+const HTTPS_ONLY: &str = "https://w3id.org/dspace-sig/profile/http-push";
+const READY_WITHIN: Duration = Duration::from_secs(5);
+
+pub(super) struct DataPlane {
+    pub(super) backend: Arc<dyn TransferBackend>,
+    pub(super) config: DpsConfig,
+    pub(super) stop_within: Duration,
+}
+
+pub(super) async fn answer(
+    State(plane): State<Arc<DataPlane>>,
+    method: Method,
+    uri: Uri,
+    body: Body,
+) -> Result<Json<Value>, Problem> {
+    let (id, verb) = plane.route(uri.path()).ok_or_else(no_such_call)?;
+    if method != if verb == "status" { Method::GET } else { Method::POST } {
+        return Err(Problem::new(
+            StatusCode::METHOD_NOT_ALLOWED,
+            "method_not_allowed",
+            "status takes GET, all others POST",
+        ));
+    }
+    let message = Message::parse(&request::body(body).await?).map_err(bad)?;
+    plane.knows_its_cluster().await?;
+    let (id, wanted) = plane.read(id, verb, &message).await?;
+    let said = message.text(&["messageId"]).map_err(bad)?.map(|message| format!("{verb} {id} {message}"));
+    let (flow, signal) = (flow_id(&id), Signal { message: said.as_deref().map(hashed), verb: wanted });
+    let done =
+        plane.backend.signal(flow.clone(), signal, plane.stop_within).await.map_err(|not| refusal(not, &id, verb));
+    // A control plane shows little of why it has ended a transfer.
+    let done =
+        done.inspect_err(|problem| info!(%flow, verb, why = problem.detail, "a control plane's call has failed"))?;
+    let mut answer = status(&said.unwrap_or_else(|| format!("{verb} {id}")), &id, done.state);
+    if let Some((token, url)) = done.token.zip(plane.config.url.as_ref()) {
+        answer["dataAddress"] = own_address(&done.profile, &format!("{url}/data/{flow}"), &token);
+    }
+    Ok(Json(answer))
+}
+
+impl DataPlane {
+    /// The transfer, if the path names one, and the verb. Some control planes append `/dataflows` to what they were told.
+    fn route<'p>(&self, path: &'p str) -> Option<(Option<String>, &'p str)> {
+        let mut segments = path.split('/').filter(|segment| !segment.is_empty());
+        if self.config.path.as_ref().is_some_and(|secret| !is_same(segments.next().unwrap_or_default(), secret)) {
+            return None;
+        }
+        match segments.collect::<Vec<_>>()[..] {
+            ["dataflows", verb @ ("prepare" | "start")] | ["dataflows", "dataflows", verb @ ("prepare" | "start")] => {
+                Some((None, verb))
+            }
+            ["dataflows", id, verb] | ["dataflows", "dataflows", id, verb] => Some((Some(percent::decoded(id)), verb)),
+            _ => None,
+        }
+    }
+
+    /// A server that has just started knows neither the other nodes' ports nor their releases.
+    async fn knows_its_cluster(&self) -> Result<(), Problem> {
+        let mut revisions = self.backend.read_model().revisions();
+        let known = tokio::time::timeout(READY_WITHIN, revisions.wait_for(|at| at.0 > 0)).await;
+        known.map(drop).map_err(|_| Problem::unavailable("this server is not in its cluster yet"))
+    }
+
+    async fn read(&self, id: Option<String>, verb: &str, message: &Message) -> Result<(String, Verb), Problem> {
+        let Some(id) = id else {
+            message.required(&["messageId"]).map_err(bad)?;
+            let id = message.required(&["dataFlowId", "processId"]).map_err(bad)?;
+            let new = self.new_transfer(id, verb == "start", message).await;
+            return Ok((id.to_owned(), Verb::Create(message.digest(verb), new.map(Box::new))));
+        };
+        let verb = match verb {
+            "started" => Verb::Started,
+            "suspend" => Verb::Suspend,
+            "terminate" => Verb::Terminate,
+            "completed" => Verb::Completed,
+            "status" => Verb::Status,
+            "resume" => match message.data_address().map_err(bad)? {
+                Some(address) => Verb::Resume(Some(self.sink(address).await.map(Sink::Http))),
+                None => Verb::Resume(None),
+            },
+            _ => return Err(no_such_call()),
+        };
+        Ok((id, verb))
+    }
+
+    async fn new_transfer(&self, id: &str, provides: bool, message: &Message) -> Result<NewTransfer, String> {
+        if matches!(id, "." | "..") {
+            return Err("dataFlowId cannot stand in a path".to_owned());
+        }
+        let name = message.required(&["profile", "transferType"])?;
+        let known = || format!("profile: there is no {name:?}; there are {:?}", self.config.profiles.keys());
+        let profile = self.config.profiles.get(name).ok_or_else(known)?;
+        let end = if provides {
+            let address = message.data_address()?.ok_or("dataAddress is missing; a push needs one")?;
+            if name == HTTPS_ONLY && !address.endpoint.starts_with("https://") {
+                return Err("dataAddress.endpoint must be https in this profile".to_owned());
+            }
+            OpenEnd::To(self.sink(address).await?)
+        } else {
+            let random = || getrandom::u64().map(|bits| format!("{bits:016x}")).map_err(|error| error.to_string());
+            OpenEnd::From(Secret::Value(random()? + &random()?))
+        };
+        let [dataset, agreement, counterparty] =
+            ["datasetId", "agreementId", "counterPartyId"].map(|name| message.required(&[name]));
+        let own = [("dataset", dataset?), ("agreement", agreement?), ("counterparty", counterparty?), ("transfer", id)];
+        let metadata = message.object("metadata", "metadata.")?;
+        let value = |name: &str| {
+            own.iter()
+                .find(|(it, _)| *it == name)
+                .map(|(_, it)| (*it).to_owned())
+                .or_else(|| metadata.as_ref()?.property(name))
+        };
+        let document = profile.flow(flow_id(id), end, value)?;
+        let callback = if document.source.finite && self.config.control_plane.is_none() {
+            Some(self.callback(message).await?)
+        } else {
+            None
+        };
+        Ok(NewTransfer { id: id.to_owned(), profile: name.to_owned(), callback, document })
+    }
+
+    async fn sink(&self, DataAddress { endpoint, authorization }: DataAddress) -> Result<HttpSink, String> {
+        self.judge("dataAddress.endpoint", &endpoint).await?;
+        Ok(self.config.sink(endpoint, authorization))
+    }
+
+    async fn callback(&self, message: &Message) -> Result<BaseUrl, String> {
+        let url = message
+            .text(&["callbackAddress"])?
+            .ok_or("nobody could be told of this transfer's end: set dps.control-plane")?;
+        let url = BaseUrl::new(url).map_err(|why| format!("callbackAddress: {why}"))?;
+        self.judge("callbackAddress", url.as_str()).await.map(|()| url)
+    }
+}
+
+/// A 5xx is never sent: the connection is closed in its place.
+fn refusal(not: NotSignaled, id: &str, verb: &str) -> Problem {
+    let conflict = |code, detail: String| Problem::new(StatusCode::CONFLICT, code, detail);
+    match not {
+        NotSignaled::Denied(Denial::Unknown) => {
+            Problem::new(StatusCode::NOT_FOUND, "transfer_not_found", format!("there is no transfer {id:?}"))
+        }
+        NotSignaled::Denied(Denial::Taken) => {
+            conflict("transfer_exists", format!("{id:?} is there already, with other content"))
+        }
+        NotSignaled::Denied(Denial::NotIn(state)) => {
+            conflict("wrong_state", format!("{id:?} is {state}, and takes no {verb}"))
+        }
+        NotSignaled::Denied(Denial::Invalid(why)) => bad(why),
+        NotSignaled::Refused(refusal) => refusal.into(),
+        // The control plane ends the transfer either way, and has its thread back.
+        NotSignaled::StopPending if verb == "terminate" => {
+            conflict("stop_pending", format!("the sink of {id:?} has not confirmed the stop"))
+                .changed("the stop goes on")
+        }
+        NotSignaled::StopPending => Problem::unavailable("the stop is not confirmed yet"),
+        NotSignaled::Unavailable => Problem::unavailable("the store takes no writes"),
+    }
+}
+
+fn bad(detail: String) -> Problem {
+    Problem::new(StatusCode::BAD_REQUEST, "bad_message", detail)
+}
+
+fn no_such_call() -> Problem {
+    Problem::new(StatusCode::NOT_FOUND, "path_not_found", "there is no such call")
+        .hint("register the endpoint http://HOST:PORT/SECRET/dataflows, where SECRET is dps.path if that is set")
+}

@@ -1,0 +1,131 @@
+//! Messages as RC2, RC3 and RC4 of the protocol write them. Unknown members are passed over, `null` is nothing, and a
+//! wrong member is named.
+
+use ring::digest::{SHA256, digest};
+use serde_json::{Map, Value, json};
+use tenure_core::{
+    id::FlowId,
+    transfer::{ID_PREFIX, TransferState},
+};
+
+const TEXT_MAX: usize = 16 * 1024;
+
+/// A JSON object, and where it stands in its message.
+pub(super) struct Message {
+    members: Map<String, Value>,
+    place: &'static str,
+}
+
+/// Where a provider is to push.
+pub(super) struct DataAddress {
+    pub(super) endpoint: String,
+    /// The value of that header.
+    pub(super) authorization: Option<String>,
+}
+
+impl Message {
+    /// Older control planes send some without a body.
+    pub(super) fn parse(body: &[u8]) -> Result<Message, String> {
+        let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body).trim_ascii();
+        let members = if body.is_empty() { Ok(Map::new()) } else { serde_json::from_slice(body) };
+        Ok(Message { members: members.map_err(|error| format!("the body is no JSON object: {error}"))?, place: "" })
+    }
+
+    /// The first of these names that it has.
+    pub(super) fn text(&self, names: &[&str]) -> Result<Option<&str>, String> {
+        let Some((name, value)) = names.iter().find_map(|name| Some((name, self.member(name)?))) else {
+            return Ok(None);
+        };
+        let text = value.as_str().filter(|text| text.len() <= TEXT_MAX && !text.contains(char::is_control));
+        text.map(Some).ok_or_else(|| {
+            format!("{}{name} must be a text of up to {TEXT_MAX} bytes without control characters", self.place)
+        })
+    }
+
+    pub(super) fn required(&self, names: &[&str]) -> Result<&str, String> {
+        self.text(names)?
+            .filter(|text| !text.is_empty())
+            .ok_or_else(|| format!("{}{} is missing", self.place, names.join(" or ")))
+    }
+
+    pub(super) fn object(&self, name: &str, place: &'static str) -> Result<Option<Message>, String> {
+        let object = |value: &Value| value.as_object().cloned().ok_or_else(|| format!("{name} must be an object"));
+        Ok(self.member(name).map(object).transpose()?.map(|members| Message { members, place }))
+    }
+
+    fn member(&self, name: &str) -> Option<&Value> {
+        self.members.get(name).filter(|value| !value.is_null())
+    }
+
+    /// A plain value under that name, in whatever namespace.
+    pub(super) fn property(&self, name: &str) -> Option<String> {
+        match self.member(name).or_else(|| Some(self.members.iter().find(|(key, _)| local(key) == name)?.1))? {
+            Value::String(text) => Some(text.clone()),
+            plain @ (Value::Number(_) | Value::Bool(_)) => Some(plain.to_string()),
+            _ => None,
+        }
+    }
+
+    pub(super) fn data_address(&self) -> Result<Option<DataAddress>, String> {
+        let Some(address) = self.object("dataAddress", "dataAddress.")? else { return Ok(None) };
+        let list = address
+            .member("endpointProperties")
+            .map(|it| it.as_array().ok_or("dataAddress.endpointProperties must be a list"));
+        let pairs = list
+            .transpose()?
+            .into_iter()
+            .flatten()
+            .filter_map(|it| Some((local(it["name"].as_str()?).to_owned(), it["value"].clone())));
+        let properties = Message { members: pairs.collect(), place: "dataAddress.endpointProperties: " };
+        let endpoint =
+            address.required(&["endpoint"]).or_else(|why| properties.text(&["endpoint"])?.ok_or(why))?.to_owned();
+        let authorization = match (properties.text(&["authorization"])?, properties.text(&["authType"])?) {
+            (Some(token), Some(kind)) if !token.contains(' ') => {
+                Some(format!("{} {token}", if kind.eq_ignore_ascii_case("bearer") { "Bearer" } else { kind }))
+            }
+            (whole, _) => whole.map(str::to_owned),
+        };
+        Ok(Some(DataAddress { endpoint, authorization }))
+    }
+
+    /// Of all that it says but its id, whatever the order of members and of an address's properties.
+    pub(super) fn digest(&self, verb: &str) -> String {
+        let mut said = Value::Object(self.members.clone());
+        said["messageId"] = verb.into();
+        said.sort_all_objects();
+        if let Some(Value::Array(properties)) = said.pointer_mut("/dataAddress/endpointProperties") {
+            properties.sort_by_cached_key(Value::to_string);
+        }
+        hashed(&said.to_string())
+    }
+}
+
+/// A name without its namespace.
+fn local(name: &str) -> &str {
+    name.rsplit(['/', '#', ':']).next().unwrap_or(name)
+}
+
+/// 32 hex digits of its SHA-256.
+pub(super) fn hashed(text: &str) -> String {
+    digest(&SHA256, text.as_bytes()).as_ref()[..16].iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// An id that no flow may have is replaced by its hash, and so is one that looks like a hash.
+pub(super) fn flow_id(transfer: &str) -> FlowId {
+    let own = FlowId::new(&format!("{ID_PREFIX}{transfer}"))
+        .ok()
+        .filter(|_| !(transfer.len() == 33 && transfer.starts_with('x')));
+    own.unwrap_or_else(|| FlowId::new(&format!("{ID_PREFIX}x{}", hashed(transfer))).expect("hex digits are an id"))
+}
+
+/// A status message. Its id follows from what it answers, so every server says the same.
+pub(super) fn status(answers: &str, transfer: &str, state: TransferState) -> Value {
+    json!({ "messageId": hashed(answers), "dataFlowId": transfer, "state": state })
+}
+
+/// Where a consumer takes its data.
+pub(super) fn own_address(profile: &str, endpoint: &str, token: &str) -> Value {
+    let properties = [("authorization", token), ("authType", "bearer")]
+        .map(|(name, value)| json!({ "@type": "EndpointProperty", "name": name, "value": value }));
+    json!({ "@type": "DataAddress", "endpointType": profile, "endpoint": endpoint, "endpointProperties": properties })
+}

@@ -1,0 +1,142 @@
+//! `[dps]`: the data plane's listeners and profiles.
+
+use std::{collections::BTreeMap, net::SocketAddr};
+
+use serde::Deserialize;
+use tenure_connect::secret;
+use tenure_core::{
+    director::BaseUrl,
+    flow::spec::{HttpSink, Secret, Text},
+    id::FlowId,
+    transfer::{
+        ID_PREFIX,
+        profile::{OpenEnd, Profile},
+    },
+};
+
+use super::address;
+
+/// Shorter ones can be guessed.
+const PATH_MIN: usize = 16;
+
+/// As it is written.
+#[derive(Deserialize, Clone, PartialEq, Debug, Default)]
+#[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
+pub struct RawDps {
+    listen: Option<String>,
+    path: Option<Secret>,
+    data: Option<String>,
+    url: Option<BaseUrl>,
+    reach: Vec<String>,
+    tls_ca: Option<String>,
+    control_plane: Option<BaseUrl>,
+    profile: BTreeMap<String, Profile>,
+}
+
+/// Checked.
+#[derive(Clone, PartialEq, Debug)]
+pub struct DpsConfig {
+    /// Where control planes call.
+    pub listen: Option<SocketAddr>,
+    /// The secret first segment of their paths.
+    pub path: Option<String>,
+    /// Where other participants send data.
+    pub data: Option<SocketAddr>,
+    /// How they reach that.
+    pub url: Option<BaseUrl>,
+    /// Both listeners speak TLS.
+    pub is_encrypted: bool,
+    /// The private networks that messages may name.
+    pub reach: Vec<String>,
+    /// Further authorities of receivers and control planes.
+    pub tls_ca: Option<String>,
+    /// Where notifications go, whatever a message says.
+    pub control_plane: Option<BaseUrl>,
+    /// By name.
+    pub profiles: BTreeMap<String, Profile>,
+}
+
+impl RawDps {
+    pub(super) fn check(self, is_encrypted: bool, wrong: &mut Vec<String>) -> DpsConfig {
+        let RawDps { listen, path, data, url, reach, tls_ca, control_plane, profile: profiles } = self;
+        let listen = listen.map(|it| address("dps.listen", Some(&it), ([127, 0, 0, 1], 7074).into(), wrong));
+        let data = data.map(|it| address("dps.data", Some(&it), ([127, 0, 0, 1], 7075).into(), wrong));
+        if path.is_none() && listen.is_some_and(|listen| !listen.ip().is_loopback()) {
+            wrong.push("dps.path: whoever reaches dps.listen starts transfers; give a secret first segment, such as { env = \"DPS_PATH\" }".to_owned());
+        }
+        let path = path.and_then(|path| segment(&path).map_err(|why| wrong.push(format!("dps.path: {why}"))).ok());
+        let own = data
+            .filter(|data| !data.ip().is_unspecified())
+            .map(|data| format!("http{}://{data}", if is_encrypted { "s" } else { "" }));
+        let url = url.or_else(|| BaseUrl::new(&own?).ok());
+        if listen.is_none() && !profiles.is_empty() {
+            wrong.push("dps.listen: there are profiles, and no address at which a control plane could call".to_owned());
+        }
+        if (url.is_none() || data.is_none()) && profiles.values().any(|profile| profile.receive.is_some()) {
+            wrong.push("dps.data: a profile receives; give dps.data, and as dps.url how others reach it".to_owned());
+        }
+        let config = DpsConfig { listen, path, data, url, is_encrypted, reach, tls_ca, control_plane, profiles };
+        wrong.extend(
+            config
+                .profiles
+                .iter()
+                .filter_map(|(name, it)| Some(format!("dps.profile.{name}: {}", config.try_out(name, it).err()?))),
+        );
+        config
+    }
+}
+
+fn segment(path: &Secret) -> Result<String, String> {
+    let path = secret::resolve(path).map_err(|reason| reason.detail)?;
+    let is_good = path.len() >= PATH_MIN && path.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_".contains(&b));
+    if is_good {
+        Ok(path)
+    } else {
+        Err(format!("give at least {PATH_MIN} letters and digits; `openssl rand -hex 16` makes some"))
+    }
+}
+
+impl DpsConfig {
+    /// The sink for an address out of a message. Its parts may hold tokens, so they are sealed.
+    pub fn sink(&self, endpoint: String, authorization: Option<String>) -> HttpSink {
+        let secret = |text| Text::Secret(Secret::Value(text));
+        let headers = authorization.into_iter().map(|value| ("authorization".to_owned(), secret(value))).collect();
+        HttpSink { url: secret(endpoint), headers, tls_ca: self.tls_ca.clone(), reach: Some(self.reach.clone()) }
+    }
+
+    /// A mistake shows when the node starts, and not with the first transfer.
+    fn try_out(&self, name: &str, profile: &Profile) -> Result<(), String> {
+        if !name.to_ascii_lowercase().ends_with("push") || profile.send.is_none() && profile.receive.is_none() {
+            return Err("its name ends in `push`, and it has `send`, `receive` or both; there is no pull".to_owned());
+        }
+        let id = FlowId::new(ID_PREFIX).map_err(|wrong| wrong.to_string())?;
+        let send = profile.send.iter().map(|_| OpenEnd::To(self.sink(String::new(), None)));
+        let receive = profile.receive.iter().map(|_| OpenEnd::From(Secret::Value(String::new())));
+        send.chain(receive).try_for_each(|end| profile.flow(id.clone(), end, |_| Some("1".to_owned())).map(drop))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::config::RawConfig;
+
+    #[test]
+    fn what_would_let_strangers_in_or_fail_with_the_first_transfer_is_refused_at_start() {
+        let send = |name: &str, source: &str| {
+            format!("listen = '127.0.0.1:1'\n[dps.profile.{name}.send]\ncodec.lines = {{}}\nsource = {source}")
+        };
+        for (text, words) in [
+            ("listen = '0.0.0.0:7074'".to_owned(), "secret first segment"),
+            ("path.value = 'short'".to_owned(), "at least 16"),
+            (send("a-pull", "{ exec.name = 'x' }"), "there is no pull"),
+            (send("a-push", "{ tcp.address = 'h:1', finite = true }"), "only exec and websocket"),
+            (send("a-push", "{ http.url = 'http://{host}/x' }"), "choose the server"),
+            (send("a-push", "{ websocket.url = '{url}' }"), "choose the server"),
+            ("reach = ['10.0.0.0']\n".to_owned() + &send("a-push", "{ exec.name = 'x' }"), "not a network"),
+        ] {
+            let said =
+                RawConfig::from_text("t", &format!("[dps]\n{text}")).and_then(RawConfig::check).unwrap_err().join("\n");
+            assert!(said.contains(words), "{said}");
+        }
+    }
+}

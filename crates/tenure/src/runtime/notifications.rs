@@ -1,0 +1,63 @@
+//! What the coordinator's server does about transfers that have ended: it tells their control plane, and removes old ones.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
+use tenure_core::{
+    id::FlowId,
+    lifecycle::Records,
+    transfer::{
+        ENDED_KEPT, FoundTransfer,
+        notifications::{Delivery, Notification, NotificationSchedule},
+    },
+};
+use tenure_store::Txn;
+use tracing::warn;
+
+use super::{backend::ServerBackend, calls};
+use crate::records::{requests, transfers};
+
+const TICK: Duration = Duration::from_millis(250);
+const ANSWER_WITHIN: Duration = Duration::from_secs(10);
+
+/// Runs for as long as the process lives. `send` tries one notification once.
+pub async fn notify(server: Arc<ServerBackend>, send: impl Fn(Notification) -> BoxFuture<'static, Delivery> + Send) {
+    let (mut notifier, mut under_way, mut tick) =
+        (NotificationSchedule::default(), FuturesUnordered::new(), server.world.sleep(TICK));
+    loop {
+        tokio::select! {
+            biased;
+            Some((flow, delivery)) = under_way.next() => {
+                if notifier.tried(server.world.now(), &flow, delivery) {
+                    mark(&server, &flow, delivery);
+                }
+                continue;
+            }
+            () = &mut tick => tick = server.world.sleep(TICK),
+        }
+        let known = server.read_model.snapshot();
+        if known.records().has_office(&server.me) {
+            for (flow, notification) in notifier.due(server.world.now(), known.records()) {
+                let tried = server.world.within(ANSWER_WITHIN, send(notification));
+                under_way.push(tried.map(|delivery| (flow, delivery.unwrap_or(Delivery::Failed))));
+            }
+            commit(&server, transfers::retire(known.records(), ENDED_KEPT));
+        }
+    }
+}
+
+fn mark(server: &ServerBackend, flow: &FlowId, delivery: Delivery) {
+    if delivery != Delivery::Accepted {
+        warn!(%flow, "the control plane has refused for a minute to hear that a transfer is complete; it is told no more");
+    }
+    let known = server.read_model.snapshot();
+    let found = Records::find(known.records(), flow).and_then(FoundTransfer::of);
+    commit(server, found.map(|found| requests::put_flow(flow, Some(found.at), &found.notified())));
+}
+
+/// Nobody waits for it: what is not written is found to be due again.
+fn commit(server: &ServerBackend, txn: Option<Txn>) {
+    let Some(txn) = txn else { return };
+    let (world, store) = (Arc::clone(&server.world), Arc::clone(&server.store));
+    server.world.spawn(Box::pin(async move { drop(calls::commit(&*world, &*store, txn).await) }));
+}
