@@ -32,6 +32,7 @@ pub mod shrink;
 pub mod story;
 pub mod stdout;
 pub mod time;
+pub mod transfers;
 pub mod trial;
 pub mod determinism;
 pub mod upstream;

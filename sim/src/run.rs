@@ -39,6 +39,7 @@ use crate::{
     stdout::Paper,
     store::SimStore,
     time::{Clock, PROMISED_PPM, Time},
+    transfers::{self, ControlPlane, partners::Partners},
     upstream::{Class, Feed, Upstream},
 };
 
@@ -145,8 +146,8 @@ impl Size {
 pub fn run(seed: u64, options: &Options) -> Report {
     let dice = Dice::from_seed(seed).fork("tenure");
     let mut size = Size::of(&mut dice.fork("size"));
-    let has_catalog = seed >= catalog::FIRST_SEED;
-    if has_catalog {
+    let (has_catalog, has_transfers) = (catalog::SEEDS.contains(&seed), transfers::SEEDS.contains(&seed));
+    if has_catalog || has_transfers {
         size = Size { servers: 3, workers: 2, flows: 5, ..size };
     }
     if let Some(flows) = options.flows {
@@ -157,7 +158,9 @@ pub fn run(seed: u64, options: &Options) -> Report {
     let mut faults = options.faults.clone().unwrap_or_else(drawn);
     // A clock that jumps shortens `removals.after`, and the id of a flow that is removed is free for a row.
     faults.retain(|fault| !has_catalog || !matches!(fault.what, What::Jump(..) | What::Remove(..)));
-    let stage = Stage::build(&dice, size, has_catalog, options.keep);
+    // Receivers check no token, so they depend on clocks; and a restored store has forgotten what it answered.
+    faults.retain(|fault| !has_transfers || !matches!(fault.what, What::Pause(..) | What::Restore));
+    let stage = Stage::build(&dice, size, seed, options.keep);
     let (_, panic) = panics::heard(|| stage.play(&faults, options));
     if let Some(detail) = panic {
         stage.around.history.accuse(Violation { rule: "nothing_panics", detail });
@@ -202,7 +205,8 @@ const SHOWN_EVERY: Duration = Duration::from_secs(20);
 const LIVE_EVERY: Duration = Duration::from_millis(200);
 
 impl Stage {
-    fn build(dice: &Dice, size: Size, has_catalog: bool, keep: bool) -> Stage {
+    fn build(dice: &Dice, size: Size, seed: u64, keep: bool) -> Stage {
+        let has_catalog = catalog::SEEDS.contains(&seed);
         let executor = Executor::new();
         let history = History::new(executor.clone(), keep);
         let net = Net::new(dice.fork("net"));
@@ -227,7 +231,18 @@ impl Stage {
             }
         }
         let upstream = Upstream::new(executor.clone(), net.clone(), history.clone(), feeds, dice.fork("upstream"));
-        let around = Surroundings { executor, history, net, depot, databases, upstream, paper: Paper::default(), list };
+        let partners = transfers::SEEDS.contains(&seed).then(|| Partners::new(history.clone(), dice.fork("partners")));
+        let around = Surroundings {
+            executor,
+            history,
+            net,
+            depot,
+            databases,
+            upstream,
+            paper: Paper::default(),
+            list,
+            partners,
+        };
         let mut machines = dice.fork("machines");
         let servers_run_flows = size.workers == 0 || machines.below(2) == 0;
         let count = size.servers + size.workers;
@@ -244,7 +259,7 @@ impl Stage {
             }
         };
         let mut blueprints: Vec<(Blueprint, Clock)> = (0..count).map(|n| (machine(n), clock())).collect();
-        if machines.below(WRONG_CLOCK_ONE_IN) == 0 {
+        if machines.below(WRONG_CLOCK_ONE_IN) == 0 && around.partners.is_none() {
             let wrong = machines.below(count as u64) as usize;
             blueprints[wrong].1 = rated(&mut clocks, WRONG_PPM);
         }
@@ -268,6 +283,7 @@ impl Stage {
         }
         let peace = faults.iter().map(over).max().unwrap_or_default().max(Time::default().after(SETTLING));
         let scenario = Scenario::begin(&self.around, &self.cluster, peace);
+        let control_plane = ControlPlane::begin(&self.around, &self.cluster, peace);
         if !self.until(peace) {
             return;
         }
@@ -293,6 +309,7 @@ impl Stage {
             let flows = scenario.conclude(|span| _ = self.until(executor.now().after(span)));
             flows.iter().for_each(|id| self.judge_records(id));
         }
+        control_plane.iter().for_each(|it| it.conclude(|span| _ = self.until(executor.now().after(span))));
         executor.run_until(executor.now(), || true);
     }
 

@@ -27,6 +27,8 @@ struct Bank {
 
 /// From this seed on the product's simulator has a catalog.
 pub(crate) const CATALOG_SEED: u64 = 1_000_000;
+/// From this one on it has transfers.
+pub(crate) const TRANSFER_SEED: u64 = 2_000_000;
 
 const BANKS: &[Bank] = &[
     Bank { dir: "sim/bugs", package: "tenure-sim", run: &["run", "--no-shrink"], first: 0 },

@@ -30,8 +30,8 @@ The project's chores.
   cargo xtask ci       what CI does, on one build: lint, the bank's patches, test, some seeds of the simulator,
                        dist; with `--long` also a release build, its packages, 2,000 seeds, and chaos: an hour
                        more
-  cargo xtask sim      the simulator: the same seed twice, every seed that ever failed, new ones, and 200 with a catalog;
-                       `cargo xtask sim 2000..4000` for others than the first 500
+  cargo xtask sim      the simulator: the same seed twice, every seed that ever failed, new ones, 200 with a catalog,
+                       200 with transfers; `cargo xtask sim 2000..4000` for others than the first 500
   cargo xtask bugs     puts each deliberate bug of the bank into a scratch copy and has the simulator
                        find it (hours; names choose some, `--check` only looks whether the patches apply)
   cargo xtask browser  the tests of the dashboard, in Chromium; a word such as `keyboard` chooses some
@@ -166,13 +166,14 @@ fn sim(seeds: &str) -> Result<(), Failed> {
     run("simulator", "cargo", &["build", "--release", "--locked", "-p", "tenure", "-p", "tenure-sim"])?;
     run_it("the same seed twice", &["twice", "--seeds", "0..10"])?;
     run_it("chaos, then peace", &["run", "--file", "sim/seeds.txt", "--seeds", seeds])?;
-    run_it("the same catalog twice", &["twice", "--seeds", &with_catalog(2)])?;
-    run_it("lists that lie", &["run", "--seeds", &with_catalog(200)])
+    run_it("the same catalog twice", &["twice", "--seeds", &seeds_from(bank::CATALOG_SEED, 2)])?;
+    run_it("lists that lie", &["run", "--seeds", &seeds_from(bank::CATALOG_SEED, 200)])?;
+    run_it("the same transfers twice", &["twice", "--seeds", &seeds_from(bank::TRANSFER_SEED, 2)])?;
+    run_it("transfers", &["run", "--seeds", &seeds_from(bank::TRANSFER_SEED, 200)])
 }
 
-/// So many seeds that have a catalog.
-fn with_catalog(seeds: u64) -> String {
-    format!("{}..{}", bank::CATALOG_SEED, bank::CATALOG_SEED + seeds)
+fn seeds_from(first: u64, count: u64) -> String {
+    format!("{first}..{}", first + count)
 }
 
 /// The largest process tests are smaller in CI: `cargo xtask test` runs them whole.
@@ -193,7 +194,8 @@ fn ci(long: bool) -> Result<(), Failed> {
     test(CI_SIZES)?;
     run("the same seed twice", SIM, &["twice", "--seeds", "0..2"])?;
     run("chaos, then peace", SIM, &["run", "--file", "sim/seeds.txt", "--seeds", "0..10"])?;
-    run("lists that lie", SIM, &["run", "--seeds", &with_catalog(4)])?;
+    run("lists that lie", SIM, &["run", "--seeds", &seeds_from(bank::CATALOG_SEED, 4)])?;
+    run("transfers", SIM, &["run", "--seeds", &seeds_from(bank::TRANSFER_SEED, 4)])?;
     dist::dist(&Program::Tested)?;
     if long {
         sim("0..2000")?;

@@ -37,8 +37,8 @@ use crate::{
     time::Time,
 };
 
-/// Seeds from this one on have a catalog.
-pub const FIRST_SEED: u64 = 1_000_000;
+/// These have a catalog.
+pub const SEEDS: std::ops::Range<u64> = 1_000_000..2_000_000;
 
 /// People look at the catalog so often, and the flows follow a truthful list within so many looks: a read that stalls
 /// takes a minute, and so does telling of a failed wave; then come five waves.

@@ -1,0 +1,216 @@
+//! Runs with transfers. Beside all other faults a control plane starts, suspends and ends them. It calls two servers at
+//! once, repeats what got no answer, and its old messages turn up again.
+
+pub(crate) mod connectors;
+pub mod partners;
+
+use std::{ops::Range, time::Duration};
+
+use futures_util::{
+    FutureExt as _,
+    future::{Either, select},
+};
+use serde_json::json;
+use tenure::{
+    api::backend::{FlowChange, NotSignaled, TransferBackend},
+    records::{
+        decode,
+        keys::{self, KeyKind},
+        transfers::retire,
+    },
+};
+use tenure_core::{
+    checkpoint::Checkpoint,
+    id::FlowId,
+    moment::Dice,
+    record::{Desired, Flow},
+    transfer::{
+        FoundTransfer, TransferState,
+        rules::{Denial, NewTransfer, Signal, Verb},
+    },
+};
+use tenure_store::{Op, Snapshot, Store as _, Txn};
+use tokio::sync::oneshot;
+
+use self::partners::{Partners, flow_id};
+use crate::{
+    cluster::{Cluster, Surroundings},
+    executor::OUTSIDE,
+    time::Time,
+};
+
+/// These have transfers.
+pub const SEEDS: Range<u64> = 2_000_000..3_000_000;
+
+const TRANSFERS: u64 = 30;
+const STOP_WITHIN: Duration = Duration::from_secs(10);
+/// The longest pause of a flow or of a notification, and a whole finite feed.
+const SETTLES_WITHIN: Duration = Duration::from_secs(45);
+
+#[derive(Clone)]
+pub(crate) struct ControlPlane {
+    around: Surroundings,
+    cluster: Cluster,
+    partners: Partners,
+    peace: Time,
+}
+
+impl ControlPlane {
+    /// It begins nothing after `peace`. None in a run without transfers.
+    pub(crate) fn begin(around: &Surroundings, cluster: &Cluster, peace: Time) -> Option<ControlPlane> {
+        let partners = around.partners.clone()?;
+        let this = ControlPlane { around: around.clone(), cluster: cluster.clone(), partners: partners.clone(), peace };
+        for number in 0..TRANSFERS {
+            around
+                .executor
+                .spawn(OUTSIDE, Box::pin(this.clone().conduct(number, Dice::from_seed(partners.luck(u64::MAX)))));
+        }
+        let troubled = partners.clone();
+        around.executor.after(peace.since(Time::default()), move || troubled.calm());
+        around.depot.inspect(move |txn, before| {
+            judge(&partners, txn, before);
+            Ok(())
+        });
+        Some(this)
+    }
+
+    /// The life of one transfer. Every second one is finite, and every third is left to run.
+    async fn conduct(self, number: u64, mut dice: Dice) {
+        let (id, executor) = (format!("t{number}"), &self.around.executor);
+        let flow = flow_id(&id);
+        executor.sleep(dice.jitter(self.peace.since(Time::default()))).await;
+        let verbs = [
+            start(&id, number.is_multiple_of(2)),
+            Verb::Suspend,
+            Verb::Resume(None),
+            Verb::Suspend,
+            Verb::Resume(None),
+            Verb::Terminate,
+            Verb::Resume(None),
+        ];
+        let mut sent = Vec::new();
+        for verb in verbs
+            .into_iter()
+            .take(if number.is_multiple_of(3) { 3 } else { 7 })
+            .take_while(|_| executor.now() < self.peace)
+        {
+            let is_stop = matches!(verb, Verb::Suspend | Verb::Terminate);
+            self.partners.account(&flow, |it| it.is_stopped &= is_stop);
+            let signal = Signal { message: Some(sent.len().to_string()), verb };
+            let answer = self.insist(&flow, &signal, &mut dice).await;
+            let fits = answer.is_ok() || matches!(answer, Err(Denial::NotIn(state)) if state.is_final());
+            self.partners.require("calls_are_heeded", fits, (&flow, &signal.message, &answer));
+            self.partners.account(&flow, |it| it.is_stopped |= is_stop && answer.is_ok());
+            sent.push((signal, answer));
+
+            let (old, then) = &sent[dice.below(sent.len() as u64) as usize];
+            let now = self.insist(&flow, old, &mut dice).await;
+            self.partners.require("repeats_get_the_same_answer", now == *then, (&flow, then, &now));
+            self.cluster.ask(0, flow.clone(), FlowChange::Resume);
+            executor.sleep(dice.jitter(Duration::from_secs(10))).await;
+        }
+    }
+
+    async fn insist(&self, flow: &FlowId, signal: &Signal, dice: &mut Dice) -> Result<TransferState, Denial> {
+        loop {
+            let [told, _twin] = [dice.below(3), dice.below(3)].map(|server| {
+                let ((tell, told), flow, signal) = (oneshot::channel(), flow.clone(), signal.clone());
+                self.cluster.call(server as usize, async move |server| {
+                    drop(tell.send(server.signal(flow, signal, STOP_WITHIN).await))
+                });
+                told
+            });
+            match select(told, self.around.executor.sleep(STOP_WITHIN)).await {
+                Either::Left((Ok(Ok(answer)), _)) => return Ok(answer.state),
+                Either::Left((Ok(Err(NotSignaled::Denied(denial))), _)) => return Err(denial),
+                _ => (),
+            }
+            self.around.executor.sleep(Duration::from_millis(300)).await;
+        }
+    }
+
+    /// What holds at peace. `pass` lets time go by.
+    pub(crate) fn conclude(&self, pass: impl Fn(Duration)) {
+        pass(SETTLES_WITHIN);
+        let account = |flow: &FlowId| self.partners.account(flow, |it| it.clone());
+        for flow in
+            self.transfers(|it| it.flow.completed || it.flow.document.source.finite && it.flow.desired == Desired::Run)
+        {
+            self.partners.require("every_end_is_notified", account(&flow).is_notified, (&flow, account(&flow)));
+        }
+        let running = self.transfers(|it| it.flow.desired == Desired::Run);
+        let before: Vec<_> = running.iter().map(account).collect();
+        self.cluster.leave(3, Duration::from_secs(1));
+        pass(STOP_WITHIN);
+        for (flow, before) in running.iter().zip(before) {
+            let now = account(flow);
+            self.partners.require("transfers_run", now.received > before.received, (flow, &now));
+            self.partners.require("planned_moves_repeat_nothing", now.repeated == before.repeated, (flow, before, now));
+        }
+
+        let (ended, open) =
+            (self.transfers(|it| it.desired().is_final()), self.transfers(|it| !it.desired().is_final()));
+        for _ in 0..3 {
+            let txn = self.cluster.look(|server| retire(server.read_model.snapshot().records(), 0)).flatten();
+            txn.into_iter().for_each(|txn| drop(self.around.depot.commit(txn)));
+            pass(Duration::from_secs(2));
+        }
+        let all = self
+            .around
+            .depot
+            .memory()
+            .read(vec!["".into()])
+            .now_or_never()
+            .and_then(Result::ok)
+            .expect("the store is read");
+        let left = all
+            .entries
+            .iter()
+            .map(|entry| &entry.key)
+            .find(|key| key.split('/').any(|part| ended.iter().any(|id| id.as_str() == part)));
+        self.partners.require(
+            "only_ended_transfers_go_and_whole",
+            left.is_none() && self.transfers(|_| true) == open,
+            left,
+        );
+    }
+
+    fn transfers(&self, is_such: impl Fn(&FoundTransfer<'_>) -> bool) -> Vec<FlowId> {
+        let found = self.cluster.look(|server| {
+            FoundTransfer::all(server.read_model.snapshot().records())
+                .filter(|(_, it)| is_such(it))
+                .map(|(records, _)| records.id.clone())
+                .collect()
+        });
+        found.unwrap_or_default()
+    }
+}
+
+/// Each commit, by what it wrote over.
+fn judge(partners: &Partners, txn: &Txn, before: &Snapshot) {
+    for op in &txn.ops {
+        let Op::Put(key, new, _) = op else { continue };
+        let Some(old) = before.entries.iter().find(|entry| entry.key == *key) else { continue };
+        if let Some(KeyKind::Flow(_)) = keys::parse(key) {
+            let [old, new] = [&old.value, new].map(|bytes| decode::<Flow>(bytes).expect("a flow"));
+            let Some((was, is)) = old.transfer.as_ref().zip(new.transfer.as_ref()) else { continue };
+            partners.require("one_flow_an_id", old != new && is.answered.starts_with(&was.answered), (was, is));
+            let stays = (old.desired, old.completed) == (new.desired, new.completed);
+            partners.require("final_states_stay", old.desired != Desired::Terminated || stays, key);
+        } else if let [Ok(old), Ok(new)] = [&old.value, new].map(|bytes| decode::<Checkpoint>(bytes)) {
+            partners.require("checkpoints_rise", (new.token, new.seq) > (old.token, old.seq), (key, old, new));
+        }
+    }
+}
+
+fn start(id: &str, finite: bool) -> Verb {
+    let document = json!({
+        "id": flow_id(id), "source": { "websocket": { "url": "ws://up/", "hello": "FROM {position}" }, "finite": finite },
+        "codec": { "ndjson": { "position": "/n" } }, "sink": { "http": { "url": { "value": "http://receiver/" } } },
+    });
+    let document = serde_json::from_value(document).expect("a flow document");
+    Verb::Create(
+        id.to_owned(),
+        Ok(Box::new(NewTransfer { id: id.to_owned(), profile: "push".to_owned(), callback: None, document })),
+    )
+}

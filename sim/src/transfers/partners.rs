@@ -1,0 +1,99 @@
+//! What receivers and the control plane have got, and what they may not get.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+};
+
+use tenure_core::{
+    id::FlowId,
+    moment::Dice,
+    transfer::{
+        ID_PREFIX,
+        notifications::{Delivery, Notification},
+    },
+};
+
+use crate::{executor::lock, history::History, invariant::Violation};
+
+/// So many records has a finite feed.
+pub(super) const LENGTH: u64 = 30;
+
+/// Everybody at the other end of transfers. Clones share it.
+#[derive(Clone)]
+pub struct Partners {
+    history: History,
+    /// None once they make no more trouble.
+    dice: Arc<Mutex<Option<Dice>>>,
+    accounts: Arc<Mutex<BTreeMap<FlowId, Account>>>,
+}
+
+/// Of one transfer.
+#[derive(Clone, Default, Debug)]
+pub(super) struct Account {
+    /// The last record that its receiver has.
+    pub(super) received: u64,
+    pub(super) repeated: u64,
+    /// A stop was answered, and not taken back.
+    pub(super) is_stopped: bool,
+    /// Its notification was accepted.
+    pub(super) is_notified: bool,
+    message: Option<String>,
+}
+
+pub(super) fn flow_id(transfer: &str) -> FlowId {
+    FlowId::new(&format!("{ID_PREFIX}{transfer}")).expect("a good id")
+}
+
+impl Partners {
+    pub(crate) fn new(history: History, dice: Dice) -> Partners {
+        Partners { history, dice: Arc::new(Mutex::new(Some(dice))), accounts: Arc::default() }
+    }
+
+    /// A number below `end`; always 0 once they are calm.
+    pub(super) fn luck(&self, end: u64) -> u64 {
+        lock(&self.dice).as_mut().map_or(0, |dice| dice.below(end))
+    }
+
+    pub(super) fn calm(&self) {
+        *lock(&self.dice) = None;
+    }
+
+    pub(super) fn account<T>(&self, flow: &FlowId, with: impl FnOnce(&mut Account) -> T) -> T {
+        with(lock(&self.accounts).entry(flow.clone()).or_default())
+    }
+
+    pub(super) fn require(&self, rule: &'static str, holds: bool, about: impl std::fmt::Debug) {
+        if !holds {
+            self.history.accuse(Violation { rule, detail: format!("{about:?}") });
+        }
+    }
+
+    pub(super) fn receive(&self, flow: &FlowId, record: u64) {
+        self.account(flow, |it| {
+            self.require("silent_after_the_answer", !it.is_stopped, (flow, record));
+            self.require("nothing_is_skipped", record <= it.received + 1, (flow, record, &it));
+            it.repeated += u64::from(record <= it.received);
+            it.received = it.received.max(record);
+        });
+    }
+
+    pub(crate) fn notified(&self, Notification { transfer, message, .. }: Notification) -> Delivery {
+        let luck = self.luck(3);
+        self.account(&flow_id(&transfer), |it| {
+            let is_first = it.message.is_none();
+            self.require(
+                "one_notification",
+                *it.message.get_or_insert(message.clone()) == message,
+                (&transfer, message),
+            );
+            self.require("completed_is_whole", it.received == LENGTH, (&transfer, &it));
+            it.is_notified |= luck == 0;
+            match luck {
+                0 => Delivery::Accepted,
+                1 if is_first => Delivery::Refused,
+                _ => Delivery::Failed,
+            }
+        })
+    }
+}
