@@ -181,6 +181,7 @@ pub(crate) fn news_seeds() -> Vec<Vec<u8>> {
         position: None,
     };
     let push = |number, complete, flows| NodeReport {
+        time: None,
         node: NodeName::new("n1").expect("a name"),
         session: SessionId(7),
         number,

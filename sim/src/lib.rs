@@ -24,6 +24,7 @@ pub mod fault;
 pub mod history;
 pub mod invariant;
 pub mod lines;
+pub mod neighbours;
 pub mod net;
 pub mod panics;
 pub mod sinks;

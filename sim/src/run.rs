@@ -34,6 +34,7 @@ use crate::{
     fault::{self, Fault, What},
     history::History,
     invariant::Violation,
+    neighbours::NoisyNeighbours,
     net::{Net, Place, Rough},
     panics,
     stdout::Paper,
@@ -161,6 +162,8 @@ pub fn run(seed: u64, options: &Options) -> Report {
     // Receivers check no token, so they depend on clocks; and a restored store has forgotten what it answered.
     faults.retain(|fault| !has_transfers || !matches!(fault.what, What::Pause(..) | What::Restore));
     let stage = Stage::build(&dice, size, seed, options.keep);
+    // Who names the faults wants no other trouble.
+    stage.around.neighbours.iter().filter(|_| options.faults.is_some()).for_each(NoisyNeighbours::leave);
     let (_, panic) = panics::heard(|| stage.play(&faults, options));
     if let Some(detail) = panic {
         stage.around.history.accuse(Violation { rule: "nothing_panics", detail });
@@ -242,6 +245,7 @@ impl Stage {
             paper: Paper::default(),
             list,
             partners,
+            neighbours: NoisyNeighbours::of(seed),
         };
         let mut machines = dice.fork("machines");
         let servers_run_flows = size.workers == 0 || machines.below(2) == 0;
@@ -349,6 +353,7 @@ impl Stage {
     fn heal(&self) {
         let Surroundings { history, net, depot, databases, upstream, .. } = &self.around;
         history.record(Event::Peace);
+        self.around.neighbours.iter().for_each(NoisyNeighbours::leave);
         net.heal();
         depot.mend();
         databases.iter().for_each(|database| {

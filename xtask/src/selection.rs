@@ -35,7 +35,7 @@ const PARTS: &[&str] = &[
 pub(crate) const PROGRAMS: &[&str] = &["tenure-chaos", "xtask"];
 
 /// They judge how long a feed had no reader, to the tenth of a second, so they have the machine to themselves.
-const MEASURING: &[&str] = &["demo", "drain", "failover", "join"];
+const MEASURING: &[&str] = &["busy", "demo", "drain", "failover", "join"];
 
 /// How each process test is run: each of its tests fills a part of the machine.
 const ONE_BY_ONE: &[&str] = &["--test-threads=1", "--nocapture"];

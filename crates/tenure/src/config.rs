@@ -19,7 +19,9 @@ use std::{
 use clap::ValueEnum;
 use serde::Deserialize;
 use tenure_connect::disk::Disk;
-use tenure_core::{director::BaseUrl, flow::spec::Span, id::NodeName, session::Timing, upstream::Limit};
+use tenure_core::{
+    coordinator::Settings, director::BaseUrl, flow::spec::Span, id::NodeName, session::Timing, upstream::Limit,
+};
 
 use self::raw::LABEL;
 pub use self::{
@@ -107,6 +109,8 @@ pub struct Config {
     pub exec: BTreeMap<String, Vec<String>>,
     /// How many new connections the flows' upstreams accept, by `host` or `host:port`.
     pub connection_limits: BTreeMap<String, Limit>,
+    /// See [`Settings::trade_every`].
+    pub trade_every: Duration,
     /// The data plane; servers only heed it.
     pub dps: DpsConfig,
     /// What whoever runs the node should know, though it can run.
@@ -266,6 +270,10 @@ impl RawConfig {
         }
         let directors = self.directors.iter().flatten().map(|url| BaseUrl::new(url)).collect::<Result<_, _>>();
         let directors = noted(directors.map_err(|why| format!("directors: {why}")), Vec::new(), &mut wrong);
+        let trade_every = self.trade_every.map_or(Settings::default().trade_every, |span| span.0);
+        if trade_every < Duration::from_secs(2) {
+            wrong.push("trade-every: nothing can be measured in less than 2s".to_owned());
+        }
         let dps =
             if role == Role::Worker { RawDps::default() } else { self.dps }.check(certificates.is_some(), &mut wrong);
         let exec = commands(self.exec, &mut wrong);
@@ -302,6 +310,7 @@ impl RawConfig {
             timing,
             exec,
             dps,
+            trade_every,
             connection_limits: self.connection_limits,
             warnings: Vec::new(),
         })

@@ -368,7 +368,10 @@ mod tests {
         let node = NodeName::new("n1").unwrap();
 
         listed(&["a"], 1);
-        read_model.reported(Moment(0), NodeReport { node, session: SessionId(1), number: 1, complete: false, flows });
+        read_model.reported(
+            Moment(0),
+            NodeReport { node, session: SessionId(1), number: 1, complete: false, time: None, flows },
+        );
         listed(&["a"], 2);
         assert_eq!(known(), [true, true], "the record of b may come later");
         listed(&["b"], 3);

@@ -11,6 +11,7 @@ use tenure_core::{
     flow::{HolderStage, Reason, state::Word},
     id::{FlowId, NodeName, SessionId},
     moment::Moment,
+    placement::measured::{CounterSample, ProcessorTime, Processors},
     token::Token,
 };
 
@@ -30,6 +31,9 @@ pub struct NodeReport {
     pub number: u64,
     /// True if `flows` is everything it has: what it does not name any more is forgotten.
     pub complete: bool,
+    /// With each push of everything, where the system tells.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub time: Option<ProcessorTime>,
     /// What changed, or everything.
     pub flows: Vec<FlowReport>,
 }
@@ -106,6 +110,9 @@ struct Heard {
     session: SessionId,
     number: u64,
     at: Moment,
+    time: Option<ProcessorTime>,
+    /// Between its last two times.
+    processors: Option<Processors>,
 }
 
 impl Statuses {
@@ -113,11 +120,14 @@ impl Statuses {
     /// (stage, reason or token). A push that comes late is ignored; a word under a lesser token
     /// than the known one is, too.
     pub fn hear(&mut self, now: Moment, push: NodeReport) -> Vec<FlowId> {
-        let NodeReport { node, session, number, complete, flows } = push;
+        let NodeReport { node, session, number, complete, time, flows } = push;
         if self.nodes.get(&node).is_some_and(|known| (known.session, known.number) >= (session, number)) {
             return Vec::new();
         }
-        self.nodes.insert(node.clone(), Heard { session, number, at: now });
+        let known = self.nodes.get(&node).filter(|known| known.session == session);
+        let before = known.and_then(|known| known.time);
+        let processors = time.zip(before).and_then(|(time, before)| time.since(before)).or_else(|| known?.processors);
+        self.nodes.insert(node.clone(), Heard { session, number, at: now, time: time.or(before), processors });
         if complete {
             let named: std::collections::HashSet<&FlowId> = flows.iter().map(|f| &f.flow).collect();
             self.flows.retain(|id, told| told.node != node || named.contains(id));
@@ -144,6 +154,21 @@ impl Statuses {
     /// never done so is not called silent: the listener may be new.
     pub fn is_silent(&self, node: &NodeName, session: SessionId, now: Moment) -> bool {
         self.nodes.get(node).is_some_and(|heard| heard.session == session && now.since(heard.at) > STALE)
+    }
+
+    /// What a node wanted over the last few seconds, if it says.
+    pub fn processors(&self, node: &NodeName, session: SessionId, now: Moment) -> Option<Processors> {
+        self.nodes.get(node).filter(|heard| heard.session == session && now.since(heard.at) <= STALE)?.processors
+    }
+
+    /// The counters that were told lately.
+    pub fn sample(&self, now: Moment) -> CounterSample {
+        let nodes = self.nodes.iter().filter(|(_, heard)| now.since(heard.at) <= STALE);
+        let flows = self.flows.values().map(|status| &status.report).filter(|it| it.stage == HolderStage::Running);
+        CounterSample {
+            nodes: nodes.filter_map(|(name, heard)| Some((name.clone(), (heard.session, heard.time?)))).collect(),
+            flows: flows.map(|it| (it.flow.clone(), (it.token, it.rates.bytes, it.rates.settled))).collect(),
+        }
     }
 
     /// The latest word about a flow.
@@ -188,7 +213,14 @@ mod tests {
     }
 
     fn push(node: &str, session: u64, number: u64, complete: bool, flows: Vec<FlowReport>) -> NodeReport {
-        NodeReport { node: NodeName::new(node).unwrap(), session: SessionId(session), number, complete, flows }
+        NodeReport {
+            node: NodeName::new(node).unwrap(),
+            session: SessionId(session),
+            number,
+            complete,
+            time: None,
+            flows,
+        }
     }
 
     fn stage(statuses: &Statuses, id: &str) -> Option<HolderStage> {

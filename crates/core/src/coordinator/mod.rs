@@ -35,6 +35,7 @@ use crate::{
     id::{FlowId, NodeName, Revision, SessionId},
     mirror::{Mirror, WatchEvent},
     moment::Moment,
+    placement::Measured,
 };
 
 /// Who has retired and still has the office, by the cluster state, gives it up again this often.
@@ -53,6 +54,8 @@ pub enum Input {
     Watched(WatchEvent<Fact>),
     /// Answers a [`Effect::Commit`]. Each is answered exactly once.
     Answer(Batch, BatchResult),
+    /// A round is over. What it measured counts once, and only where all is at rest.
+    Measured(Measured),
     /// Give the office up and never ask for it again: this process is about to leave.
     Resign,
     /// Time has passed; due at [`Coordinator::wake_at`] at the latest.
@@ -167,6 +170,12 @@ impl Coordinator {
                 self.hear(event);
             }
             Input::Answer(batch, answer) => self.answered(now, batch, answer),
+            Input::Measured(measured) => {
+                let works = matches!(&self.role, Term::InOffice(workload) if self.may_work(workload));
+                if let (Term::InOffice(workload), true) = (&mut self.role, works) {
+                    workload.measured(measured);
+                }
+            }
             Input::Resign => effects.extend(self.resign(now)),
             Input::Tick => (),
         }

@@ -8,7 +8,7 @@ use std::{
 
 use super::{
     Batch, BatchResult, Office,
-    decide::{Inputs, decide},
+    decide::{Inputs, decide, trades},
     settings::{Settings, WRITES_PER_COMMIT},
     write::{Action, RecordChange, Write},
 };
@@ -17,6 +17,7 @@ use crate::{
     id::{FlowId, Revision},
     lifecycle::{Lifecycle, Records},
     moment::Moment,
+    placement::Measured,
     record::{self, Assignment},
 };
 
@@ -41,6 +42,8 @@ pub(super) struct Workload {
     patience: Patience,
     fleet: Fleet,
     refused: BTreeMap<FlowId, Refusals>,
+    /// What the next plan looks at, and no later one.
+    measured: Option<Measured>,
     /// Nothing is sent before that: the store is unavailable.
     pause: Moment,
 }
@@ -144,6 +147,7 @@ impl Workload {
             patience: Patience::default(),
             fleet: Fleet::Changed { first: None },
             refused: BTreeMap::new(),
+            measured: None,
             pause: Moment(0),
         }
     }
@@ -153,6 +157,10 @@ impl Workload {
     }
 
     // --- what is heard -------------------------------------------------------------------------
+
+    pub(super) fn measured(&mut self, measured: Measured) {
+        (self.measured, self.dirty) = (Some(measured), true);
+    }
 
     /// Our own writes coming back as expected are no reason to think again.
     pub(super) fn noticed(&mut self, fact: &Fact) {
@@ -303,6 +311,9 @@ impl Workload {
             shunned: &shunned,
         };
         self.queue = decide(&inputs).into();
+        if let Some(measured) = self.measured.take().filter(|_| self.queue.is_empty()) {
+            self.queue = trades(&inputs, &measured).into();
+        }
     }
 
     fn look_at_the_fleet(&mut self, now: Moment, settings: &Settings) {

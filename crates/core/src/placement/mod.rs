@@ -12,15 +12,19 @@
 //! 4. nothing moves that need not.
 
 mod layout;
+pub mod busy;
 pub mod explain;
+pub mod measured;
 pub mod plan;
 pub mod policy;
 pub mod capacity;
 pub mod score;
 pub mod input;
 
+pub use busy::relieve;
 pub use capacity::{Fitting, fitting};
 pub use explain::NoPlace;
 pub use input::{FlowSlot, Location, NodeSlot, PlacementInput};
+pub use measured::{Measured, Processors};
 pub use plan::{Load, Move, Plan, Unplaced, plan, preview};
 pub use policy::Policy;

@@ -453,7 +453,7 @@ impl<'v> Planner<'v> {
         };
         let to = self.layout.at(flow).filter(|to| Some(*to) != from)?;
         let name = |node: u32| self.view.nodes[node as usize].name.clone();
-        let balance = from.map(|node| Why::Balance { node: name(node) });
+        let balance = from.map(|node| Why::Balance { node: name(node), busy: None });
         Some(Move {
             flow: self.layout.flow(flow).id.clone(),
             from: from.map(name),

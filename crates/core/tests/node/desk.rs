@@ -532,7 +532,7 @@ fn weigh(order: &mut InboxOrder, weight: u32) {
 }
 
 fn leaving_to(to: &str) -> Phase {
-    Phase::Leaving { to: node(to), to_session: SessionId(99), why: Why::Balance { node: node("n1") } }
+    Phase::Leaving { to: node(to), to_session: SessionId(99), why: Why::Balance { node: node("n1"), busy: None } }
 }
 
 fn exit(how: &[&str]) -> Exit {

@@ -212,7 +212,6 @@ impl World {
             }
             Effect::Validity(until) => self.rules.session = self.rules.session.map(|(id, _)| (id, until)),
             Effect::Abort(_) | Effect::Note(..) | Effect::Complete(..) | Effect::MarkLeaving(_) | Effect::Report(_) => {
-                ()
             }
         }
     }
@@ -602,7 +601,7 @@ fn record(flow: &FlowId, strict: bool) -> Flow {
 
 fn leaving() -> Phase {
     let node = |name| NodeName::new(name).unwrap();
-    Phase::Leaving { to: node("n2"), to_session: SessionId(99), why: Why::Balance { node: node("n1") } }
+    Phase::Leaving { to: node("n2"), to_session: SessionId(99), why: Why::Balance { node: node("n1"), busy: None } }
 }
 
 fn reason(code: Code) -> Reason {

@@ -84,6 +84,8 @@ async fn page(app: &Shared) -> NodePage {
         node.raft_leader = raft.leader.as_deref() == Some(name.as_str());
         // Without a quorum no session ends, not even that of a node which is gone.
         let life = records.nodes.get(*name).filter(|node| !node.value.suspected);
+        let processors = life.and_then(|life| snapshot.statuses().processors(name, life.session(), now));
+        node.busy_percent = processors.map(|processors| processors.busy() / 10);
         if life.is_some_and(|life| snapshot.statuses().is_silent(name, life.session(), now)) {
             node.state = "silent".to_owned();
         }

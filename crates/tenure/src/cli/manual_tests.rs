@@ -22,6 +22,7 @@ const PAGES: &[&str] = &[
     "docs/directors.md",
     "docs/failover.md",
     "docs/hosts.md",
+    "docs/placement.md",
     "docs/stores.md",
     "docs/postgres.md",
     "docs/sqlite.md",

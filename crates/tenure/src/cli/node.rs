@@ -76,7 +76,7 @@ async fn ls(client: &Client) -> Result<(), Failure> {
     if client.format != Format::Table {
         return show::list(client.format, &page, &page.nodes);
     }
-    let mut table = show::table(&["NAME", "STATE", "ROLE", "FLOWS", "RUNNING", "OFFICES", "API", "LABELS"]);
+    let mut table = show::table(&["NAME", "STATE", "ROLE", "FLOWS", "RUNNING", "OFFICES", "API", "LABELS", "BUSY"]);
     for node in &page.nodes {
         table.add_row([
             Cell::new(&node.name),
@@ -87,6 +87,7 @@ async fn ls(client: &Client) -> Result<(), Failure> {
             Cell::new(offices(node)),
             Cell::new(show::or_dash(node.api.as_ref())),
             Cell::new(show::labels(&node.labels)),
+            Cell::new(busy(node)),
         ]);
     }
     show::print(&table)
@@ -99,6 +100,10 @@ fn state(node: &NodeView) -> Cell {
         (None, "live") => Cell::new("live").fg(Color::Green),
         (None, state) => Cell::new(state).fg(Color::Red),
     }
+}
+
+fn busy(node: &NodeView) -> String {
+    show::or_dash(node.busy_percent.map(|percent| format!("{percent} %")))
 }
 
 fn offices(node: &NodeView) -> String {
@@ -122,6 +127,7 @@ async fn show_one(client: &Client, name: &str) -> Result<(), Failure> {
         ("role", show::or_dash(node.role.clone())),
         ("offices", offices(&node)),
         ("flows", format!("{} ({} running)", node.flows, node.running)),
+        ("busy", busy(&node)),
         ("capacity", node.capacity.map_or_else(|| "no limit".to_owned(), |c| c.to_string())),
         ("labels", show::labels(&node.labels)),
         ("api", show::or_dash(node.api)),

@@ -102,6 +102,9 @@ pub struct RawConfig {
     /// How long the cluster waits for a silent node before its flows go elsewhere [default: 5s].
     #[arg(long, env = "TENURE_SESSION_TTL", value_name = "SPAN", help_heading = "Timing")]
     pub session_ttl: Option<Span>,
+    /// How long nodes are measured before busy ones trade flows; for trying it out [default: 5m].
+    #[arg(long, env = "TENURE_TRADE_EVERY", value_name = "SPAN", help_heading = "Timing")]
+    pub trade_every: Option<Span>,
     /// How long a node trusts its last confirmed renewal, counted from its send [default: 3500ms].
     #[arg(long, env = "TENURE_SESSION_VALID", value_name = "SPAN", help_heading = "Timing")]
     pub session_valid: Option<Span>,
@@ -204,6 +207,7 @@ impl RawConfig {
             log_format: self.log_format.or(file.log_format),
             starts_per_second: self.starts_per_second.or(file.starts_per_second),
             session_ttl: self.session_ttl.or(file.session_ttl),
+            trade_every: self.trade_every.or(file.trade_every),
             session_valid: self.session_valid.or(file.session_valid),
             renew: self.renew.or(file.renew),
             rpc_timeout: self.rpc_timeout.or(file.rpc_timeout),

@@ -38,7 +38,7 @@ fn a_why() -> impl Strategy<Value = Why> {
         select(vec![Why::New, Why::Resumed, Why::Released, Why::Asked, Why::Close]),
         a_node_name().prop_map(|node| Why::HolderGone { node }),
         a_node_name().prop_map(|node| Why::Draining { node }),
-        a_node_name().prop_map(|node| Why::Balance { node }),
+        (a_node_name(), proptest::option::of(a_node_name())).prop_map(|(node, busy)| Why::Balance { node, busy }),
         a_node_name().prop_map(|node| Why::Requirement { node }),
     ]
 }

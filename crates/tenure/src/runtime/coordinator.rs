@@ -8,7 +8,8 @@ use tenure_core::{
     coordinator::{Coordinator, Effect, Input, Role, Settings},
     id::NodeName,
     mirror::WatchEvent,
-    placement::Policy,
+    moment::Moment,
+    placement::{Policy, measured::CounterSample},
     session::Standing,
 };
 use tenure_store::{Committed, Store, Txn};
@@ -68,6 +69,7 @@ pub fn start(
     let shell = Shell {
         world: Arc::clone(&world),
         policy: settings.policy.clone(),
+        trade_every: settings.trade_every,
         machine: Coordinator::new(me.clone(), settings),
         me,
         store,
@@ -75,7 +77,8 @@ pub fn start(
         read_model,
         answers: inputs.clone(),
         post: post_out,
-        said: tenure_core::moment::Moment(0),
+        said: Moment(0),
+        round: None,
     };
     critical_task::spawn(&world, "the coordinator's loop", shell.run(inputs_in, told));
     CoordinatorHandle { world, inputs, post }
@@ -91,7 +94,10 @@ struct Shell {
     read_model: ReadModel,
     answers: mpsc::UnboundedSender<Input>,
     post: watch::Sender<Role>,
-    said: tenure_core::moment::Moment,
+    said: Moment,
+    trade_every: Duration,
+    /// When this round began, and the counters then.
+    round: Option<(Moment, CounterSample)>,
 }
 
 impl Shell {
@@ -125,7 +131,23 @@ impl Shell {
             if let Some(input) = input {
                 self.step(input);
             }
+            self.measure();
             self.show();
+        }
+    }
+
+    /// Rounds begin with the office, so an election brings no trade forward.
+    fn measure(&mut self) {
+        let now = self.world.now();
+        if self.machine.post() != Role::Active {
+            self.round = None;
+        } else if self.round.as_ref().is_none_or(|(began, _)| now.since(*began) >= self.trade_every) {
+            let sample = self.read_model.snapshot().statuses().sample(now);
+            let measured = self.round.as_ref().map(|(_, before)| sample.since(before));
+            self.round = Some((now, sample));
+            if let Some(measured) = measured.filter(|measured| !measured.nodes.is_empty()) {
+                self.step(Input::Measured(measured));
+            }
         }
     }
 

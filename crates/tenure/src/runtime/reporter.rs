@@ -18,9 +18,10 @@ use tenure_core::{
     id::{FlowId, NodeName, SessionId},
     moment::Moment,
     node::{Local, NodeMachine, Stage},
+    placement::measured::ProcessorTime,
 };
 
-use super::{metrics::Metrics, pipelines::Pipelines};
+use super::{metrics::Metrics, pipelines::Pipelines, processors::ProcessorMeter};
 use crate::status::{EVERY, FlowReport, NodeReport, Rates};
 use tenure_core::session::Standing;
 
@@ -44,6 +45,11 @@ pub struct Reporter {
     push: Push,
     newcomers: Newcomers,
     metrics: Metrics,
+    meter: ProcessorMeter,
+    /// How often everything is told.
+    every: Duration,
+    /// What goes with the next push.
+    time: Option<ProcessorTime>,
     number: u64,
     /// In which session everything was told last.
     told_in: Option<SessionId>,
@@ -82,6 +88,9 @@ impl Reporter {
             push,
             newcomers,
             metrics,
+            meter: Box::new(|_| None),
+            every: EVERY,
+            time: None,
             number: 0,
             told_in: None,
             pushed_at: Moment(0),
@@ -92,6 +101,12 @@ impl Reporter {
             aside: HashMap::new(),
             seen: HashMap::new(),
         }
+    }
+
+    /// The same, telling how busy the node is, at least twice a round.
+    #[must_use]
+    pub fn with_meter(self, meter: ProcessorMeter, round: Duration) -> Reporter {
+        Reporter { meter, every: EVERY.min(round / 2), ..self }
     }
 
     /// Pushes what is due: changes at once (gathered for a moment), everything every [`EVERY`], when somebody new
@@ -105,7 +120,7 @@ impl Reporter {
         let session = machine.session();
         let can_tell = session.is_some() && now >= self.pushed_at.after(GATHER);
         let is_new = can_tell && (self.newcomers.swap(false, Ordering::Relaxed) || session != self.told_in);
-        if is_new || now >= self.all_at.after(EVERY) {
+        if is_new || now >= self.all_at.after(self.every) {
             (self.all_at, self.pushed_at, self.told_in) = (now, now, session);
             self.dirty.clear();
             self.push_all(now, machine, pipelines);
@@ -122,6 +137,7 @@ impl Reporter {
         self.seen.retain(|flow, _| machine.flows().contains_key(flow));
         let flows: Vec<FlowId> = machine.flows().keys().cloned().collect();
         let reports = flows.into_iter().map(|flow| self.flow_report(now, flow, machine, pipelines, true)).collect();
+        self.time = (self.meter)(now);
         self.send(machine, true, reports);
     }
 
@@ -133,7 +149,14 @@ impl Reporter {
         loop {
             let rest = flows.split_off(flows.len().min(PUSH_MAX));
             self.number += 1;
-            (self.push)(NodeReport { node: self.node.clone(), session, number: self.number, complete, flows });
+            (self.push)(NodeReport {
+                node: self.node.clone(),
+                session,
+                number: self.number,
+                complete,
+                time: self.time.take(),
+                flows,
+            });
             if rest.is_empty() {
                 return;
             }

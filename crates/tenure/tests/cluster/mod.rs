@@ -12,7 +12,7 @@ use std::{
     fmt::Display,
     future::Future,
     io::Write,
-    path::Path,
+    path::{Path, PathBuf},
     time::{Duration, Instant},
 };
 
@@ -447,4 +447,12 @@ pub(crate) fn assert_moved_once(
         assert_eq!(b.node.as_deref(), Some(to), "{} moved from {:?}", a.id, a.node);
         assert_eq!(b.epoch(), a.epoch().map(|epoch| epoch + 1), "{} moved once", a.id);
     }
+}
+
+/// The program of the first release.
+pub(crate) fn released() -> PathBuf {
+    let program = std::env::var_os("TENURE_RELEASED_PROGRAM").map(PathBuf::from);
+    program.filter(|program| program.is_file()).expect(
+        "TENURE_RELEASED_PROGRAM names the program of release 0.1.0; `cargo xtask released` builds it and says where",
+    )
 }

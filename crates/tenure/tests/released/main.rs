@@ -12,12 +12,4 @@ mod data;
 mod growth;
 mod interfaces;
 
-use std::path::PathBuf;
-
-/// The program of the first release.
-fn released() -> PathBuf {
-    let program = std::env::var_os("TENURE_RELEASED_PROGRAM").map(PathBuf::from);
-    program.filter(|program| program.is_file()).expect(
-        "TENURE_RELEASED_PROGRAM names the program of release 0.1.0; `cargo xtask released` builds it and says where",
-    )
-}
+use cluster::released;

@@ -481,7 +481,7 @@ proptest! {
                 (Why::Asked, _) => prop_assert_eq!(flow.requested, view.node(&m.to)),
                 (Why::Draining { node }, Some(from)) => prop_assert!(*node == from.name && !from.state.keeps()),
                 (Why::Requirement { node }, Some(from)) => prop_assert_eq!(node, &from.name),
-                (Why::Balance { node }, Some(from)) => {
+                (Why::Balance { node, busy: None }, Some(from)) => {
                     prop_assert!(*node == from.name && from.state.takes());
                     prop_assert_eq!(&flow.location, &on(view.node(node).unwrap()));
                 }

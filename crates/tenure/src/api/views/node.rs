@@ -53,6 +53,10 @@ pub struct NodeView {
     pub weight: u64,
     /// How many of them run.
     pub running: u64,
+    /// The processor time that it used or waited for in the last seconds, in percent of what it may use; null if it does
+    /// not say.
+    #[serde(default)]
+    pub busy_percent: Option<u64>,
     /// True if it has the office.
     pub coordinator: bool,
     /// True if it leads the embedded store.
@@ -105,6 +109,7 @@ impl NodeView {
             flows: 0,
             weight: 0,
             running: 0,
+            busy_percent: None,
             coordinator: false,
             raft_leader: false,
             state: "gone".to_owned(),

@@ -58,7 +58,10 @@ impl Shell {
             [WatchEvent::Begin].into_iter().chain(facts.map(WatchEvent::Has)).chain([WatchEvent::Ready(at)]).collect(),
         );
         let flows = Vec::from_iter(self.reporter.flow_report(now, id, &self.machine, &self.pipelines, false));
-        known.reported(now, NodeReport { node: self.name.clone(), session, number: 1, complete: false, flows });
+        known.reported(
+            now,
+            NodeReport { node: self.name.clone(), session, number: 1, complete: false, time: None, flows },
+        );
         Some((now, known))
     }
 }

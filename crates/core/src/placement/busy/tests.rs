@@ -1,0 +1,169 @@
+//! Trades on made-up clusters.
+
+use proptest::prelude::*;
+
+use super::*;
+use crate::{
+    id::{FlowId, NodeName, SessionId},
+    placement::{
+        FlowSlot, NodeSlot,
+        input::{Labels, SlotState},
+    },
+};
+
+fn node(number: usize, state: SlotState) -> NodeSlot {
+    let name = NodeName::new(&format!("n{number}")).unwrap();
+    NodeSlot {
+        name,
+        session: SessionId(number as u64 + 1),
+        labels: Labels::new(),
+        capacity: None,
+        release: Default::default(),
+        state,
+    }
+}
+
+/// Flows by node and by what each wants of the processors; a node has one, and is as busy as that.
+fn world(nodes: &[&[u64]]) -> (PlacementInput, Measured) {
+    let mut input = PlacementInput { requires: vec![Default::default()], ..PlacementInput::default() };
+    let mut measured = Measured::default();
+    for (number, flows) in nodes.iter().enumerate() {
+        input.nodes.push(node(number, SlotState::Open));
+        let processors = Processors { allowed: 1000, wanted: flows.iter().sum() };
+        measured.nodes.insert(input.nodes[number].name.clone(), processors);
+        for work in *flows {
+            let id = FlowId::new(&format!("f{:03}", input.flows.len())).unwrap();
+            measured.flows.insert(id.clone(), *work);
+            let location = Location::On { node: number as u32, asked: false };
+            input.flows.push(FlowSlot { id, weight: 1, require: 0, spread: None, requested: None, epoch: 0, location });
+        }
+    }
+    (input, measured)
+}
+
+fn said(input: &PlacementInput, measured: &Measured) -> Vec<String> {
+    relieve(input, measured, &Policy::default()).iter().map(ToString::to_string).collect()
+}
+
+/// The cluster after these moves, measured anew: what a flow wants goes with it.
+fn carried_out(input: &mut PlacementInput, measured: &mut Measured, moves: &[Move]) {
+    for m in moves {
+        let flow = input.flows.binary_search_by(|flow| flow.id.cmp(&m.flow)).unwrap();
+        input.flows[flow].location = Location::On { node: input.node(&m.to).unwrap(), asked: false };
+        let work = measured.flows[&m.flow];
+        measured.nodes.get_mut(m.from.as_ref().unwrap()).unwrap().wanted -= work;
+        measured.nodes.get_mut(&m.to).unwrap().wanted += work;
+    }
+}
+
+#[test]
+fn a_busy_node_trades_a_busy_flow_for_a_quiet_one() {
+    let (input, measured) = world(&[&[400, 300, 200], &[10, 20, 30]]);
+    assert_eq!(said(&input, &measured), ["f000: n0 -> n1 (trade, n0 was busy)", "f003: n1 -> n0 (trade, n0 was busy)"]);
+}
+
+#[test]
+fn who_is_not_busy_or_finds_nobody_less_busy_trades_nothing() {
+    let (input, measured) = world(&[&[300, 200, 190], &[10, 20, 30]]);
+    assert_eq!(said(&input, &measured), [""; 0], "69 %");
+    let (input, measured) = world(&[&[400, 300, 200], &[300, 300, 110]]);
+    assert_eq!(said(&input, &measured), [""; 0], "90 and 71 %");
+}
+
+#[test]
+fn one_flow_that_is_too_much_for_a_node_stays_and_its_neighbours_go() {
+    let (input, measured) = world(&[&[900, 20, 15], &[0, 1, 2]]);
+    assert_eq!(said(&input, &measured), [""; 0], "two points are not worth it");
+    let (input, measured) = world(&[&[900, 250, 80], &[0, 1, 2]]);
+    assert_eq!(said(&input, &measured)[0], "f001: n0 -> n1 (trade, n0 was busy)");
+}
+
+#[test]
+fn as_long_as_one_node_does_not_say_how_busy_it_is_nothing_is_traded() {
+    let (mut input, measured) = world(&[&[400, 300, 200], &[10, 20, 30]]);
+    input.nodes.push(node(2, SlotState::Cordoned));
+    assert_eq!(said(&input, &measured), [""; 0]);
+}
+
+#[test]
+fn what_people_said_stands() {
+    let (mut input, measured) = world(&[&[400, 300, 200], &[10, 20, 30]]);
+    input.flows[0].location = Location::On { node: 0, asked: true };
+    assert_eq!(said(&input, &measured)[0], "f001: n0 -> n1 (trade, n0 was busy)", "f000 was asked to be there");
+    input.flows[1].weight = 2;
+    assert_eq!(
+        said(&input, &measured)[0],
+        "f002: n0 -> n1 (trade, n0 was busy)",
+        "nobody on n1 weighs as much as f001"
+    );
+    input.nodes[1].state = SlotState::Cordoned;
+    assert_eq!(said(&input, &measured), [""; 0]);
+}
+
+#[test]
+fn a_node_without_room_for_one_more_trades_nothing() {
+    let (mut input, measured) = world(&[&[400, 300, 200], &[10, 20, 30]]);
+    input.nodes[1].capacity = Some(3);
+    assert_eq!(said(&input, &measured), [""; 0], "n1 would have four for a moment");
+    input.nodes[1].capacity = Some(4);
+    assert_eq!(said(&input, &measured).len(), 2);
+}
+
+#[test]
+fn equal_flows_are_not_traded_however_crowded_a_host_is() {
+    let (input, mut measured) = world(&[&[11, 10, 10], &[10, 10, 9]]);
+    measured.nodes.get_mut(&input.nodes[0].name).unwrap().wanted = 900;
+    assert_eq!(said(&input, &measured), [""; 0]);
+}
+
+#[test]
+fn a_node_that_has_helped_is_not_helped_in_the_same_round() {
+    let (mut input, measured) = world(&[&[400; 4], &[100, 200, 250, 250], &[0; 4]]);
+    // The third could trade with the second only.
+    [0, 1, 2, 3, 4].into_iter().for_each(|flow| input.flows[flow].weight = 2);
+    input.flows[5].weight = 4;
+    input.flows[8].weight = 5;
+    assert_eq!(said(&input, &measured), ["f003: n0 -> n1 (trade, n0 was busy)", "f004: n1 -> n0 (trade, n0 was busy)"]);
+}
+
+#[test]
+fn spread_stays_even_and_a_move_under_way_puts_trades_off() {
+    let (mut input, measured) = world(&[&[400, 300, 200], &[10, 20, 30]]);
+    (input.spreads, input.flows[0].spread, input.flows[5].spread) = (1, Some(0), Some(0));
+    assert_eq!(said(&input, &measured)[1], "f005: n1 -> n0 (trade, n0 was busy)");
+    input.flows[5].location = Location::On { node: 1, asked: true };
+    assert_eq!(said(&input, &measured)[0], "f001: n0 -> n1 (trade, n0 was busy)");
+    input.flows[5].location = Location::MovingTo(1);
+    assert_eq!(said(&input, &measured), [""; 0]);
+}
+
+#[test]
+fn many_loud_flows_go_one_by_one_and_a_newcomer_is_neither_traded_nor_blamed_on_others() {
+    let (input, measured) = world(&[&[45; 20], &[1; 20]]);
+    assert_eq!(said(&input, &measured).len(), 2);
+    let (input, mut measured) = world(&[&[600, 300, 20], &[1; 3]]);
+    measured.started.extend(input.flows[..2].iter().map(|flow| flow.id.clone()));
+    assert_eq!(said(&input, &measured), [""; 0]);
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(300) })]
+
+    /// It ends, the busiest only ever gets less busy, and the planner never has anything to do.
+    #[test]
+    fn trades_end_and_never_come_back(nodes in proptest::collection::vec(proptest::collection::vec(0u64..400, 4), 2..8)) {
+        let (mut input, mut measured) = world(&nodes.iter().map(Vec::as_slice).collect::<Vec<_>>());
+        let busiest = |m: &Measured| m.nodes.values().map(|p| p.busy()).max().unwrap();
+        for round in 0.. {
+            let moves = relieve(&input, &measured, &Policy::default());
+            if moves.is_empty() {
+                break;
+            }
+            prop_assert!(round < 30 && moves.len() <= input.nodes.len());
+            let before = busiest(&measured);
+            carried_out(&mut input, &mut measured, &moves);
+            prop_assert!(busiest(&measured) <= before);
+            prop_assert_eq!(plan(&input, &Policy::default()).moves, []);
+        }
+    }
+}

@@ -1,0 +1,69 @@
+//! How much of the processors this process wants: what it uses, and what it waits for. Use alone would call a node
+//! idle whose neighbours on the same host leave it nothing, or whose container is throttled.
+
+use std::{collections::HashMap, fs, path::Path, thread::available_parallelism};
+
+use tenure_core::{moment::Moment, placement::measured::ProcessorTime};
+
+/// Reads a process's counter; none where the system does not tell.
+pub type ProcessorMeter = Box<dyn FnMut(Moment) -> Option<ProcessorTime> + Send + Sync>;
+
+/// By what Linux says of each thread.
+pub fn of_this_process() -> ProcessorMeter {
+    of_threads(Path::new("/proc/self/task"))
+}
+
+/// A thread takes its numbers along when it ends, so only their growth is added up.
+fn of_threads(dir: &Path) -> ProcessorMeter {
+    let (dir, mut before, mut wanted_ns) = (dir.to_owned(), HashMap::new(), 0);
+    Box::new(move |now| {
+        let threads = fs::read_dir(&dir).ok()?.flatten();
+        let threads: HashMap<_, u64> =
+            threads.filter_map(|it| Some((it.file_name(), nanoseconds(&it.path())?))).collect();
+        wanted_ns +=
+            threads.iter().map(|(id, ns)| ns.saturating_sub(before.get(id).copied().unwrap_or(0))).sum::<u64>();
+        before = threads;
+        let quota = fs::read_to_string("/sys/fs/cgroup/cpu.max").unwrap_or_default();
+        let allowed = thousandths(available_parallelism().ok()?.get() as u64, &quota);
+        (wanted_ns > 0).then_some(ProcessorTime { at_ms: now.0, wanted_ms: wanted_ns / 1_000_000, allowed })
+    })
+}
+
+/// The count of `whole` processors has a container's quota in it, but rounded.
+fn thousandths(whole: u64, quota: &str) -> u64 {
+    let parts =
+        quota.trim().split_once(' ').and_then(|(time, period)| time.parse::<u64>().ok().zip(period.parse().ok()));
+    let exact = parts.and_then(|(time, period)| (time * 1000).checked_div(period));
+    exact.filter(|exact| exact / 1000 <= whole).unwrap_or(whole * 1000)
+}
+
+/// On a processor, and in the queue for one.
+fn nanoseconds(thread: &Path) -> Option<u64> {
+    fs::read_to_string(thread.join("schedstat")).ok()?.split(' ').take(2).map(|it| it.parse::<u64>().ok()).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_a_thread_used_and_waited_for_stays_counted_when_it_has_ended() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut meter = of_threads(dir.path());
+        let told = [("1", "0 0 0"), ("1", "2000000 3000000 9"), ("1", "3000000 3000000 9"), ("2", "1000000 0 1")];
+        let read = told.map(|(thread, text)| {
+            let thread = dir.path().join(thread);
+            fs::create_dir(&thread).and_then(|()| fs::write(thread.join("schedstat"), text)).unwrap();
+            let time = meter(Moment(0));
+            fs::remove_dir_all(thread).unwrap();
+            time.map(|time| time.wanted_ms)
+        });
+        assert_eq!(read, [None, Some(5), Some(6), Some(7)]);
+    }
+
+    #[test]
+    fn a_container_may_use_a_part_of_a_processor() {
+        let quotas = ["50000 100000\n", "190000 100000\n", "400000 100000\n", "max 100000\n", ""];
+        assert_eq!(quotas.map(|quota| thousandths(1, quota)), [500, 1900, 1000, 1000, 1000]);
+    }
+}
