@@ -110,7 +110,8 @@ enum Command {
     /// Ask the node on this machine whether it lives; for health checks of containers.
     Health,
     /// What the planner would do now, with reasons; changes nothing.
-    Plan,
+    #[command(after_help = plan::EXAMPLES)]
+    Plan(plan::Compare),
     /// Everything at a glance, refreshed in place: what runs, what does not and why, what moved.
     Top(top::Top),
     /// What happens, as it happens.
@@ -177,7 +178,8 @@ fn perform(cli: Cli) -> Result<ExitCode, Failure> {
         Command::Token(token) => done(token.run()),
         Command::Proxy(proxy) => done(threads()?.block_on(proxy.run(&ask))),
         Command::Health => done(asking(&ask, async |client| health::run(client).await)),
-        Command::Plan => done(asking(&ask, async |client| plan::run(client).await)),
+        Command::Plan(compare) if compare.is_asked() => done(compare.run(&ask)),
+        Command::Plan(_) => done(asking(&ask, async |client| plan::run(client).await)),
         Command::Verify(verify) => done(asking(&ask, async |client| verify.run(client).await)),
         Command::Top(top) => done(asking(&ask, async |client| top.run(client).await)),
         Command::Events(events) => done(asking(&ask, async |client| events.run(client).await)),

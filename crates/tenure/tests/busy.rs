@@ -137,8 +137,18 @@ async fn the_coordinator_gives_loud_flows_away_and_keeps_its_office() {
 #[tokio::test]
 async fn at_rest_nothing_moves_however_uneven_the_work_is() {
     let mut cluster = Uneven::loud_on(1).await;
+    let start = Instant::now();
+    while cluster.busy().await[1] < Some(25) {
+        cluster.crowd(start).await;
+        sleep(ROUND).await;
+    }
     cluster.rests(10).await;
     assert_eq!(cluster.says("node ls").matches(" %").count(), 3);
+    let compared = cluster.says("plan --compare hashing");
+    let ours = Vec::from_iter(
+        compared.lines().nth(2).unwrap().split(' ').filter_map(|word| word.parse().ok().map(f64::round)),
+    );
+    assert_eq!(ours, [1.0, 3.0, 4.0, 3.0], "even weights, all data on one of three, and no needless move");
 }
 
 #[tokio::test]

@@ -14,6 +14,7 @@
 mod layout;
 pub mod busy;
 pub mod explain;
+pub mod hashing;
 pub mod measured;
 pub mod plan;
 pub mod policy;

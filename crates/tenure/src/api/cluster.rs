@@ -2,14 +2,15 @@
 
 use axum::{Json, body::Body, extract::State};
 use serde::Deserialize;
-use utoipa::ToSchema;
+use tenure_core::placement::PlacementInput;
+use utoipa::{IntoParams, ToSchema};
 
 use super::{
     Shared,
     backend::Refusal,
     problem::{Problem, ProblemView},
-    request::{self, Path, node_name},
-    views::{ClusterView, MemberGoneView, PlanView, RekeyView},
+    request::{self, Params, Path, node_name},
+    views::{ClusterView, CompareWith, ComparisonView, MemberGoneView, PlanView, RekeyView},
 };
 
 /// The engine, its members, who has the office, the revision, the health.
@@ -58,9 +59,34 @@ pub(super) async fn rekey(State(app): State<Shared>, body: Body) -> Result<Json<
     Ok(Json(RekeyView { records: app.backend.catalogs()?.rekey(force).await.map_err(partly)? }))
 }
 
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(super) struct PlanQuery {
+    /// Also say what that would make of the same flows and nodes.
+    #[param(inline)]
+    compare: Option<CompareWith>,
+}
+
 /// What the planner would do now, with reasons, changing nothing.
-#[utoipa::path(get, path = "/v1/plan", tag = "cluster", operation_id = "read_plan",
+#[utoipa::path(get, path = "/v1/plan", tag = "cluster", operation_id = "read_plan", params(PlanQuery),
     responses((status = 200, body = PlanView), (status = 503, body = ProblemView)))]
-pub(super) async fn plan(State(app): State<Shared>) -> Result<Json<PlanView>, Problem> {
-    Ok(Json(app.backend.plan().await?.into()))
+pub(super) async fn plan(
+    State(app): State<Shared>,
+    Params(query): Params<PlanQuery>,
+) -> Result<Json<PlanView>, Problem> {
+    let mut plan = PlanView::from(app.backend.plan().await?);
+    if let Some(CompareWith::Hashing) = query.compare {
+        let compared = tokio::task::spawn_blocking(move || comparison(&app)).await;
+        plan.comparison = Some(compared.map_err(|error| Problem::unavailable(error.to_string()))?);
+    }
+    Ok(Json(plan))
+}
+
+fn comparison(app: &Shared) -> ComparisonView {
+    let snapshot = app.backend.read_model().snapshot();
+    let input = PlacementInput::build(snapshot.records());
+    let statuses = input.flows.iter().map(|flow| snapshot.statuses().flow(&flow.id));
+    let rates = Vec::from_iter(statuses.map(|status| status.map_or(0, |it| it.report.rates.bytes_per_second as u64)));
+    drop(snapshot);
+    ComparisonView::of(&input, &rates)
 }

@@ -1,9 +1,18 @@
 //! `tenure plan`: what the planner would do now.
 
+mod compare;
+mod plot;
+
 use comfy_table::Table;
 
+pub(super) use self::compare::Compare;
 use super::{client::Client, failure::Failure, format::Format, show};
 use crate::api::views::PlanView;
+
+pub(super) const EXAMPLES: &str = "\
+Examples:
+  tenure plan --compare hashing --svg plot.svg        the cluster's flows, as hashing would place them
+  tenure plan --compare hashing -f feeds/ --nodes 10  the same without a cluster";
 
 pub(super) async fn run(client: &Client) -> Result<(), Failure> {
     let plan: PlanView = client.get(&["v1", "plan"], &[]).await?;

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use tenure_core::{cluster_state::ClusterState, id::NodeName};
 use utoipa::ToSchema;
 
-use super::ReasonView;
+use super::{ComparisonView, ReasonView};
 use crate::api::backend::{ClusterStatus, PlanPreview};
 
 /// The state of the store and of the office.
@@ -89,6 +89,9 @@ pub struct PlanView {
     pub unplaced: Vec<UnplacedView>,
     /// How many of the moves wait for room, until others have left.
     pub held_back: u64,
+    /// Where `compare` asks for it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub comparison: Option<ComparisonView>,
 }
 
 /// One move of a plan.
@@ -204,6 +207,12 @@ impl From<PlanPreview> for PlanView {
         });
         let unplaced =
             plan.unplaced.iter().map(|(flow, reason)| UnplacedView { flow: flow.to_string(), reason: reason.into() });
-        PlanView { revision: plan.revision.0, moves: moves.collect(), unplaced: unplaced.collect(), held_back }
+        PlanView {
+            revision: plan.revision.0,
+            moves: moves.collect(),
+            unplaced: unplaced.collect(),
+            held_back,
+            comparison: None,
+        }
     }
 }

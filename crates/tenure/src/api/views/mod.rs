@@ -3,6 +3,7 @@
 
 mod catalog;
 mod cluster;
+mod comparison;
 mod director;
 mod event;
 mod flow;
@@ -11,6 +12,7 @@ mod outcome;
 
 pub use catalog::*;
 pub use cluster::*;
+pub use comparison::*;
 pub use director::*;
 pub use event::*;
 pub use flow::*;

@@ -1,0 +1,251 @@
+//! A week of a made-up cluster whose feeds differ a thousandfold and change by the hour, under several ways to
+//! place them. `cargo run --release -p tenure-core --example heavy_tails -- [NODES FLOWS MEAN SEED ERROR NEIGHBOUR]`:
+//! how far off a flow's measured part of its node's time is (sigma of a log-normal factor), and how much of each third
+//! node others on its host take, every other hour.
+
+use std::collections::HashMap;
+
+use tenure_core::{
+    id::{FlowId, NodeName, SessionId},
+    moment::Dice,
+    placement::{
+        FlowSlot, Location, Measured, Move, NodeSlot, PlacementInput, Policy, Processors,
+        hashing::PlacementMethod,
+        input::{Labels, SlotState},
+        plan, relieve,
+    },
+    record::Why,
+};
+
+const ROUND_MINUTES: usize = 5;
+const ROUNDS_PER_DAY: usize = 24 * 60 / ROUND_MINUTES;
+/// In rounds.
+const HOUR: usize = 60 / ROUND_MINUTES;
+const RUNS: u64 = 12;
+const DAYS: usize = 7;
+/// Thousandths of a processor.
+const PROCESSORS: u64 = 8000;
+/// One pipeline is one task.
+const FLOW_MAX: f64 = 1000.0;
+
+#[derive(Clone, Copy)]
+enum Way {
+    Fixed(PlacementMethod),
+    Trades,
+    LessCapacity,
+    MeasuredWeights,
+}
+
+const WAYS: [(Way, &str); 6] = [
+    (Way::Fixed(PlacementMethod::Planner), "even weights alone"),
+    (Way::Trades, "trades"),
+    (Way::LessCapacity, "a busy node has a tenth less capacity for an hour"),
+    (Way::MeasuredWeights, "measured load as weight"),
+    (Way::Fixed(PlacementMethod::Consistent), "consistent hashing"),
+    (Way::Fixed(PlacementMethod::Bounded), "with bounded loads"),
+];
+
+/// What the command line says.
+#[derive(Clone, Copy)]
+struct Model {
+    nodes: usize,
+    flows: usize,
+    mean: f64,
+    seed: u64,
+    error: f64,
+    neighbour: f64,
+}
+
+fn main() {
+    let given: Vec<f64> =
+        std::env::args().skip(1).map(|word| word.parse().expect("NODES FLOWS MEAN SEED ERROR NEIGHBOUR")).collect();
+    let or = |at: usize, usual| given.get(at).copied().unwrap_or(usual);
+    let (nodes, flows, mean, seed) = (or(0, 10.0) as usize, or(1, 1000.0) as usize, or(2, 0.6), or(3, 1.0) as u64);
+    let model = Model { nodes, flows, mean, seed, error: or(4, 0.0), neighbour: or(5, 0.0) };
+    println!(
+        "{nodes} nodes, {flows} flows, {:.0} % busy on average; means of {RUNS} weeks from seed {seed}",
+        mean * 100.0
+    );
+    println!(
+        "| | busiest node, worst hour | node-hours above 90 % | moves an hour after day 1 | flows back within a day |"
+    );
+    for (way, name) in WAYS {
+        let weeks = Vec::from_iter((seed..seed + RUNS).map(|seed| week(way, Model { seed, ..model })));
+        let [worst, over, moves, back] =
+            [0, 1, 2, 3].map(|at| weeks.iter().map(|week| week[at]).sum::<f64>() / RUNS as f64);
+        println!("| {name} | {worst:.0} % | {over:.1} | {moves:.1} | {back:.0} |");
+    }
+}
+
+/// The four figures of the table.
+fn week(way: Way, model: Model) -> [f64; 4] {
+    let mut dice = Dice::from_seed(model.seed).fork("errors");
+    let errors = (0..model.flows).map(|_| (model.error * normal(&mut dice)).exp()).collect();
+    let mut feeds = Feeds::new(model.flows, model.nodes, model.mean, model.seed);
+    let mut cluster = Cluster {
+        input: input(model.nodes, model.flows),
+        errors,
+        moved: Vec::new(),
+        limited_until: vec![0; model.nodes],
+    };
+    place(&mut cluster.input, if let Way::Fixed(method) = way { method } else { PlacementMethod::Planner });
+    let (mut busiest, mut over, mut moves, mut back, mut left) = (Vec::new(), 0, 0, 0, HashMap::new());
+    for round in 0..DAYS * ROUNDS_PER_DAY {
+        let costs = feeds.next(round);
+        let mut wanted = cluster.per_node(costs.iter().copied());
+        if (round / HOUR).is_multiple_of(2) {
+            wanted.iter_mut().step_by(3).for_each(|wanted| *wanted += (model.neighbour * PROCESSORS as f64) as u64);
+        }
+        busiest.push(*wanted.iter().max().expect("a node") as f64 * 100.0 / PROCESSORS as f64);
+        over += wanted.iter().filter(|wanted| **wanted * 10 > PROCESSORS * 9).count();
+        cluster.moved = cluster.decide(way, round, &costs, &wanted);
+        for Move { flow, from, to, .. } in cluster.moved.iter().cloned() {
+            back += u32::from(left.get(&(flow.clone(), Some(to))).is_some_and(|at| round - at < ROUNDS_PER_DAY));
+            moves += u32::from(round >= ROUNDS_PER_DAY);
+            left.insert((flow, from), round);
+        }
+        carry_out(&mut cluster.input, &cluster.moved);
+    }
+    let worst = busiest.windows(HOUR).map(|hour| hour.iter().sum::<f64>() / HOUR as f64).fold(0.0, f64::max);
+    [worst, over as f64 / HOUR as f64, f64::from(moves) / ((DAYS - 1) * 24) as f64, f64::from(back)]
+}
+
+struct Cluster {
+    input: PlacementInput,
+    /// By flow: how far off its measured work is.
+    errors: Vec<f64>,
+    /// In the last round.
+    moved: Vec<Move>,
+    /// By node: the round in which it has its capacity back.
+    limited_until: Vec<usize>,
+}
+
+impl Cluster {
+    fn per_node(&self, of_flows: impl Iterator<Item = u64>) -> Vec<u64> {
+        let mut sums = vec![0; self.input.nodes.len()];
+        for (flow, figure) in self.input.flows.iter().zip(of_flows) {
+            if let Location::On { node, .. } = flow.location {
+                sums[node as usize] += figure;
+            }
+        }
+        sums
+    }
+
+    fn decide(&mut self, way: Way, round: usize, costs: &[u64], wanted: &[u64]) -> Vec<Move> {
+        match way {
+            Way::Fixed(_) => Vec::new(),
+            Way::Trades => relieve(&self.input, &self.measured(costs, wanted), &Policy::default()),
+            Way::MeasuredWeights => {
+                self.input.flows.iter_mut().zip(costs).for_each(|(flow, cost)| flow.weight = *cost.max(&1));
+                plan(&self.input, &Policy::default()).moves
+            }
+            Way::LessCapacity => {
+                for (node, flows) in self.per_node(std::iter::repeat(1)).into_iter().enumerate() {
+                    if round >= self.limited_until[node] {
+                        let is_busy = wanted[node] * 10 > PROCESSORS * 7;
+                        self.input.nodes[node].capacity = is_busy.then_some(flows * 9 / 10);
+                        self.limited_until[node] = round + HOUR * usize::from(is_busy);
+                    }
+                }
+                plan(&self.input, &Policy::default()).moves
+            }
+        }
+    }
+
+    fn measured(&self, costs: &[u64], wanted: &[u64]) -> Measured {
+        let processors =
+            wanted.iter().map(|wanted| Processors { allowed: PROCESSORS, wanted: PROCESSORS.min(*wanted) });
+        let work = costs.iter().zip(&self.errors).map(|(cost, error)| (*cost as f64 * error) as u64);
+        let flows = self.input.flows.iter().map(|flow| flow.id.clone()).zip(work);
+        Measured {
+            nodes: self.input.nodes.iter().map(|node| node.name.clone()).zip(processors).collect(),
+            flows: flows.collect(),
+            started: self.moved.iter().map(|it| it.flow.clone()).collect(),
+        }
+    }
+}
+
+fn input(nodes: usize, flows: usize) -> PlacementInput {
+    let node = |n: usize| NodeSlot {
+        name: NodeName::new(&format!("n{n:03}")).unwrap(),
+        session: SessionId(n as u64 + 1),
+        labels: Labels::new(),
+        capacity: None,
+        release: Default::default(),
+        state: SlotState::Open,
+    };
+    let flow = |n: usize| FlowSlot {
+        id: FlowId::new(&format!("feed-{n:05}")).unwrap(),
+        weight: 1,
+        require: 0,
+        spread: None,
+        requested: None,
+        epoch: 0,
+        location: Location::Nowhere(Why::New),
+    };
+    PlacementInput {
+        nodes: (0..nodes).map(node).collect(),
+        flows: (0..flows).map(flow).collect(),
+        requires: vec![Default::default()],
+        spreads: 0,
+    }
+}
+
+fn place(input: &mut PlacementInput, method: PlacementMethod) {
+    let homes = method.homes(input);
+    for (flow, home) in input.flows.iter_mut().zip(homes) {
+        flow.location = Location::On { node: home.unwrap(), asked: false };
+    }
+}
+
+fn carry_out(input: &mut PlacementInput, moves: &[Move]) {
+    for m in moves {
+        let node = input.node(&m.to).unwrap();
+        let at = input.flows.binary_search_by(|flow| flow.id.cmp(&m.flow)).unwrap();
+        input.flows[at].location = Location::On { node, asked: false };
+        input.flows[at].epoch += 1;
+    }
+}
+
+/// Log-normal with sigma 1.5: the 1st and the 99th of a hundred differ a thousandfold. A feed follows one of
+/// three markets: eight hours a day are ten times the others. And it wanders from hour to hour.
+struct Feeds {
+    dice: Dice,
+    base: Vec<f64>,
+    market: Vec<usize>,
+    mood: Vec<f64>,
+    scale: f64,
+}
+
+impl Feeds {
+    fn new(flows: usize, nodes: usize, mean: f64, seed: u64) -> Feeds {
+        let mut dice = Dice::from_seed(seed).fork("feeds");
+        let base: Vec<f64> = (0..flows).map(|_| (1.5 * normal(&mut dice)).exp()).collect();
+        let market = (0..flows).map(|_| dice.below(3) as usize).collect();
+        // On average 0.4 of the full rate, over the day.
+        let scale = mean * nodes as f64 * PROCESSORS as f64 / (base.iter().sum::<f64>() * 0.4);
+        Feeds { dice, base, market, mood: vec![0.0; flows], scale }
+    }
+
+    fn next(&mut self, round: usize) -> Vec<u64> {
+        let hour = (round * ROUND_MINUTES / 60) % 24;
+        if (round * ROUND_MINUTES).is_multiple_of(60) {
+            for mood in &mut self.mood {
+                *mood = 0.8 * *mood + 0.3 * normal(&mut self.dice);
+            }
+        }
+        let flows = self.base.iter().zip(&self.market).zip(&self.mood);
+        flows
+            .map(|((base, market), mood)| {
+                let open = if hour / 8 == *market { 1.0 } else { 0.1 };
+                (base * open * mood.exp() * self.scale).min(FLOW_MAX) as u64
+            })
+            .collect()
+    }
+}
+
+/// By the transform of Box and Muller.
+fn normal(dice: &mut Dice) -> f64 {
+    let mut uniform = || (1 + dice.below(1 << 53)) as f64 / (1u64 << 53) as f64;
+    (-2.0 * uniform().ln()).sqrt() * (std::f64::consts::TAU * uniform()).cos()
+}

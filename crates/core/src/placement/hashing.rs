@@ -1,0 +1,177 @@
+//! What hashing would make of the same flows and nodes. For comparison only: nothing is placed by it.
+
+use std::{cmp::Reverse, collections::HashMap};
+
+use super::{
+    input::{Location, NodeSlot, PlacementInput, SlotState},
+    plan::plan,
+    policy::Policy,
+};
+use crate::{id::NodeName, moment::Dice, record::Why};
+
+/// A way to say which node has which flow.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum PlacementMethod {
+    /// [`plan()`], from where everybody is.
+    Planner,
+    /// The id's hash, modulo the number of nodes.
+    Modulo,
+    /// Consistent hashing: the node whose hash together with the id is greatest (rendezvous).
+    Consistent,
+    /// The same, but no node takes more than 1.1 times the mean weight: the next greatest then.
+    Bounded,
+}
+
+/// What a method makes of a list.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Compared {
+    /// Which.
+    pub method: PlacementMethod,
+    /// By node, in name order: the weight it has.
+    pub weights: Vec<u64>,
+    /// By node: the measured load that goes with its flows.
+    pub loads: Vec<u64>,
+    /// Flows that change their node when one goes, and how many had to: its own.
+    pub goes: (usize, usize),
+    /// Flows that change their node when one comes, and how many had to: an even share.
+    pub comes: (usize, usize),
+    /// Flows on nodes without the labels that they require.
+    pub misplaced: usize,
+    /// Nodes that have more than their capacity.
+    pub overfull: usize,
+    /// Flows that have no node.
+    pub unplaced: usize,
+}
+
+/// Compares all methods on one input; `load` is what was measured of a flow, by its place in the input.
+pub fn compare(input: &PlacementInput, load: impl Fn(usize) -> u64) -> Vec<Compared> {
+    let methods =
+        [PlacementMethod::Planner, PlacementMethod::Consistent, PlacementMethod::Bounded, PlacementMethod::Modulo];
+    // Hashing knows no cordon, and would have more nodes to use.
+    let mut input = input.clone();
+    input.nodes.iter_mut().for_each(|node| node.state = SlotState::Open);
+    methods.into_iter().map(|method| compared(&input, method, &load)).collect()
+}
+
+fn compared(input: &PlacementInput, method: PlacementMethod, load: &impl Fn(usize) -> u64) -> Compared {
+    let homes = method.homes(input);
+    let now = placed(input, &homes);
+    let per_node = |of: &dyn Fn(usize) -> u64| {
+        let mut sums = vec![0; input.nodes.len()];
+        homes.iter().enumerate().filter_map(|(flow, home)| Some((flow, (*home)?))).for_each(|(flow, home)| {
+            sums[home as usize] += of(flow);
+        });
+        sums
+    };
+    let weights = per_node(&|flow| input.flows[flow].weight);
+    let on = |home: u32| &input.nodes[home as usize];
+    let misplaced = homes
+        .iter()
+        .zip(&input.flows)
+        .filter(|(home, flow)| home.is_some_and(|home| !on(home).has(&input.requires[flow.require as usize])));
+    let overfull =
+        input.nodes.iter().zip(&weights).filter(|(node, weight)| node.capacity.is_some_and(|c| **weight > c));
+    let (misplaced, overfull) = (misplaced.count(), overfull.count());
+    Compared {
+        method,
+        loads: per_node(load),
+        goes: goes(&now, method),
+        comes: comes(&now, method),
+        misplaced,
+        overfull,
+        unplaced: homes.iter().filter(|home| home.is_none()).count(),
+        weights,
+    }
+}
+
+/// The last node goes: its flows have to move.
+fn goes(now: &PlacementInput, method: PlacementMethod) -> (usize, usize) {
+    let Some(last) = now.nodes.len().checked_sub(1).filter(|last| *last > 0) else { return (0, 0) };
+    let mut after = now.clone();
+    after.nodes.truncate(last);
+    let mut orphans = 0;
+    for flow in &mut after.flows {
+        if matches!(flow.location, Location::On { node, .. } if node as usize == last) {
+            (flow.location, orphans) = (Location::Nowhere(Why::New), orphans + 1);
+        }
+    }
+    (moved(now, &method.homes(&after)), orphans)
+}
+
+/// A node like the last one comes: it should get its share, from whomever.
+fn comes(now: &PlacementInput, method: PlacementMethod) -> (usize, usize) {
+    let Some(last) = now.nodes.last() else { return (0, 0) };
+    let mut after = now.clone();
+    // Greater than all names, so that the numbers of the others stay.
+    let name = NodeName::new(&format!("{}z", last.name)).unwrap_or_else(|_| last.name.clone());
+    after.nodes.push(NodeSlot { name, ..last.clone() });
+    (moved(now, &method.homes(&after)), now.flows.len() / after.nodes.len())
+}
+
+fn moved(now: &PlacementInput, homes: &[Option<u32>]) -> usize {
+    let changed = |(flow, home): &(&super::FlowSlot, &Option<u32>)| match flow.location {
+        Location::On { node, .. } => home.is_some_and(|home| home != node),
+        Location::Nowhere(_) | Location::MovingTo(_) => false,
+    };
+    now.flows.iter().zip(homes).filter(changed).count()
+}
+
+fn placed(input: &PlacementInput, homes: &[Option<u32>]) -> PlacementInput {
+    let mut after = input.clone();
+    for (flow, home) in after.flows.iter_mut().zip(homes) {
+        let asked = matches!(flow.location, Location::On { asked: true, .. });
+        flow.location = home.map_or(Location::Nowhere(Why::New), |node| Location::On { node, asked });
+        flow.requested = None;
+    }
+    after
+}
+
+impl PlacementMethod {
+    /// Which node has each flow, by their places in the input.
+    pub fn homes(self, input: &PlacementInput) -> Vec<Option<u32>> {
+        if self == PlacementMethod::Planner {
+            return planned(input);
+        }
+        let nodes: Vec<(u32, u64)> = (0..).zip(input.nodes.iter().map(|node| hash(node.name.as_str()))).collect();
+        let weight: u64 = input.flows.iter().map(|flow| flow.weight).sum();
+        let mut left = vec![(weight * 11).div_ceil(nodes.len().max(1) as u64 * 10); nodes.len()];
+        let home = |(id, weight): (u64, u64)| match self {
+            PlacementMethod::Modulo => nodes.get((id % nodes.len().max(1) as u64) as usize).map(|(node, _)| *node),
+            PlacementMethod::Planner | PlacementMethod::Consistent | PlacementMethod::Bounded => {
+                let lacks = |node: u32| {
+                    if self == PlacementMethod::Bounded { weight.saturating_sub(left[node as usize]) } else { 0 }
+                };
+                let best =
+                    nodes.iter().max_by_key(|(node, name)| (Reverse(lacks(*node)), Dice::from_seed(id ^ name).roll()));
+                let home = best.map(|(node, _)| *node);
+                if let (PlacementMethod::Bounded, Some(home)) = (self, home) {
+                    left[home as usize] = left[home as usize].saturating_sub(weight);
+                }
+                home
+            }
+        };
+        input.flows.iter().map(|flow| (hash(flow.id.as_str()), flow.weight)).map(home).collect()
+    }
+}
+
+fn planned(input: &PlacementInput) -> Vec<Option<u32>> {
+    let plan = plan(input, &Policy::default());
+    let moves: HashMap<_, _> = plan.moves.iter().map(|m| (&m.flow, input.node(&m.to))).collect();
+    let stays = |location: &Location| match location {
+        Location::On { node, .. } | Location::MovingTo(node) => Some(*node),
+        Location::Nowhere(_) => None,
+    };
+    input.flows.iter().map(|flow| moves.get(&flow.id).copied().unwrap_or_else(|| stays(&flow.location))).collect()
+}
+
+/// The same on every machine.
+fn hash(text: &str) -> u64 {
+    Dice::from_seed(0).fork(text).roll()
+}
+
+/// How many times the mean the greatest is.
+pub fn unevenness(loads: &[u64]) -> f64 {
+    let sum: u64 = loads.iter().sum();
+    let most = loads.iter().max().copied().unwrap_or(0);
+    if sum == 0 { 1.0 } else { most as f64 * loads.len() as f64 / sum as f64 }
+}

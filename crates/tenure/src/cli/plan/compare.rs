@@ -1,0 +1,197 @@
+//! `tenure plan --compare hashing`: the same flows, placed in four ways.
+
+use std::{path::PathBuf, sync::Arc};
+
+use clap::{Args, value_parser};
+use comfy_table::Table;
+use tenure_core::{
+    cluster_state::{ClusterState, Stored},
+    id::{Revision, SessionId},
+    placement::{
+        NodeSlot, PlacementInput,
+        hashing::unevenness,
+        input::{Labels, Require, SlotState},
+    },
+    record::Flow,
+    release::Release,
+};
+
+use super::plot::Plot;
+use crate::{
+    api::views::{CompareWith, ComparisonView, MethodView, PlanView},
+    cli::{
+        Ask, asking,
+        failure::{self, Failure},
+        format::Format,
+        show,
+    },
+    documents::Gathered,
+};
+
+#[derive(Args)]
+pub(in crate::cli) struct Compare {
+    /// Show what that would make of the same flows and nodes.
+    #[arg(long, value_name = "METHOD")]
+    compare: Option<CompareWith>,
+    /// Also draw it into this file, for a browser.
+    #[arg(long, value_name = "FILE", requires = "compare")]
+    svg: Option<PathBuf>,
+    /// Take these flow documents, and ask no cluster: files, directories, or - for standard input.
+    #[arg(short, long = "file", value_name = "FILE", num_args = 1.., requires_all = ["compare", "nodes"])]
+    files: Vec<String>,
+    /// On so many equal nodes.
+    #[arg(long, value_name = "N", requires = "files", value_parser = value_parser!(u64).range(1..=1000))]
+    nodes: Option<u64>,
+}
+
+impl Compare {
+    pub(in crate::cli) fn is_asked(&self) -> bool {
+        self.compare.is_some()
+    }
+
+    pub(in crate::cli) fn run(&self, ask: &Ask) -> Result<(), Failure> {
+        if let Some(nodes) = self.nodes {
+            return self.show(ask.output, &ComparisonView::of(&self.of_files(nodes)?, &[]));
+        }
+        asking(ask, async |client| {
+            let plan: PlanView = client.get(&["v1", "plan"], &[("compare", "hashing".into())]).await?;
+            let instead = |why| Failure::failed(format!("{why}; `-f FILE --nodes N` needs no cluster"));
+            match plan.comparison {
+                None => Err(instead("the server's release compares nothing")),
+                Some(it) if it.flows == 0 || it.nodes.is_empty() => {
+                    Err(instead("the cluster has no flows, or no node that runs any"))
+                }
+                Some(comparison) => self.show(ask.output, &comparison),
+            }
+        })
+    }
+
+    fn of_files(&self, nodes: u64) -> Result<PlacementInput, Failure> {
+        let all = Gathered::from_paths(&self.files)?;
+        if !all.mistakes.is_empty() {
+            return Err(Failure::Documents(all.mistakes));
+        }
+        if !all.catalogs.is_empty() {
+            failure::note("catalogs are left out: only a cluster reads their rows");
+        }
+        if all.found.is_empty() {
+            return Err(Failure::no_document(&self.files));
+        }
+        let flows = all.found.into_iter().map(|found| found.spec.into_document());
+        let flows = flows.map(|it| (it.id.clone(), Stored::fresh(Arc::new(Flow::new(it)), Revision(1)))).collect();
+        let mut input = PlacementInput::build(&ClusterState { flows, ..ClusterState::default() });
+        if input.requires.iter().any(|require| !require.labels.is_empty()) {
+            failure::note("placement.require is left out: only a cluster's nodes have labels");
+        }
+        input.requires.fill(Require::default());
+        input.nodes.extend((1..=nodes).map(equal_node));
+        Ok(input)
+    }
+
+    fn show(&self, format: Format, comparison: &ComparisonView) -> Result<(), Failure> {
+        if let Some(file) = &self.svg {
+            let written = std::fs::write(file, Plot(comparison).to_string());
+            written.map_err(|error| Failure::failed(format!("--svg {}: {error}", file.display())))?;
+        }
+        if format != Format::Table {
+            return show::json(format, comparison);
+        }
+        show::line(title(comparison))?;
+        show::print(&table(comparison))?;
+        show::line("(in brackets: the flows of the node that goes, an even share for one that comes)")
+    }
+}
+
+fn equal_node(number: u64) -> NodeSlot {
+    let name = format!("n{number:04}").parse().expect("a letter and digits are a name");
+    NodeSlot {
+        name,
+        session: SessionId(number),
+        labels: Labels::new(),
+        release: Release::default(),
+        capacity: None,
+        state: SlotState::Open,
+    }
+}
+
+pub(super) fn title(comparison: &ComparisonView) -> String {
+    format!("{} on {}", show::count(comparison.flows, "flow"), show::count(comparison.nodes.len(), "node"))
+}
+
+pub(super) fn ignores(method: &MethodView) -> Vec<String> {
+    let all = [
+        ("labels of ", method.misplaced, "flow"),
+        ("capacity of ", method.overfull, "node"),
+        ("", method.unplaced, "unplaced flow"),
+    ];
+    all.iter().filter(|it| it.1 > 0).map(|(what, count, noun)| format!("{what}{}", show::count(*count, noun))).collect()
+}
+
+fn table(comparison: &ComparisonView) -> Table {
+    let measures = 1 + usize::from(comparison.is_measured());
+    let mut table = show::table(
+        &[&["METHOD", "MOST WEIGHT", "MOST DATA"][..=measures], &["A NODE GOES", "A NODE COMES", "IGNORES"]].concat(),
+    );
+    for method in &comparison.methods {
+        let most = [&method.weights, &method.bytes_per_second].map(|loads| format!("{:.2} x mean", unevenness(loads)));
+        let moves = [method.node_goes, method.node_comes].map(|it| format!("{} move ({})", it.moved, it.needed));
+        let ignored = show::or_dash(Some(ignores(method).join(", ")).filter(|it| !it.is_empty()));
+        table.add_row([&method.name].into_iter().chain(&most[..measures]).chain(&moves).chain([&ignored]));
+    }
+    table
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn listed() -> PlacementInput {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let flow = |n| {
+            format!(
+                "---\nid: f{n}\nsource: {{http: {{url: 'http://h/'}}}}\ncodec: {{lines: {{}}}}\nsink: {{stdout: {{}}}}\nplacement: {{require: {{a: b}}}}\n"
+            )
+        };
+        std::fs::write(&file, String::from_iter((0..220).map(flow))).unwrap();
+        Compare { compare: None, svg: None, files: vec![file.path().display().to_string()], nodes: None }
+            .of_files(10)
+            .ok()
+            .unwrap()
+    }
+
+    #[test]
+    fn each_method_does_to_a_list_what_it_is_known_for() {
+        let comparison = ComparisonView::of(&listed(), &[]);
+        let [ours, consistent, bounded, modulo] = &comparison.methods[..] else { panic!("{comparison:?}") };
+        assert_eq!((&ours.weights[..], ours.node_goes.moved, ours.node_comes.moved), (&[22; 10][..], 22, 20));
+        assert_eq!(consistent.node_goes.moved as u64, consistent.weights[9]);
+        assert_eq!((bounded.weights.iter().max(), bounded.weights.iter().sum()), (Some(&25), 220u64));
+        assert!(consistent.weights.iter().max() > Some(&25) && modulo.node_comes.moved > 180);
+        assert!(!table(&comparison).to_string().contains("MOST DATA"));
+    }
+
+    #[test]
+    fn a_drain_is_left_out_of_it_and_flows_without_room_are_not() {
+        let mut input = listed();
+        input.nodes[9].state = SlotState::Draining;
+        input.nodes.iter_mut().for_each(|node| node.capacity = Some(20));
+        let ours = &ComparisonView::of(&input, &[]).methods[0];
+        assert_eq!((ignores(ours).concat().as_str(), ours.node_goes.moved), ("20 unplaced flows", 0));
+    }
+
+    #[test]
+    fn hashing_ignores_labels_and_capacity_and_the_plot_has_a_bar_for_everything() {
+        let mut input = listed();
+        input.nodes[0].capacity = Some(1);
+        input.nodes[..9].iter_mut().for_each(|node| node.labels = [("a".into(), "b".into())].into());
+        input.requires[1].labels = input.nodes[0].labels.clone();
+        let mut comparison = ComparisonView::of(&input, &[7]);
+        let (ours, theirs) = (&comparison.methods[0], &comparison.methods[1]);
+        assert!(ignores(ours).is_empty());
+        assert_eq!(ignores(theirs), [&format!("labels of {} flows", theirs.weights[9]), "capacity of 1 node"]);
+        assert_eq!(table(&comparison).to_string().matches("10.00 x mean").count(), 4);
+        comparison.nodes[0] = "<b>&".to_owned();
+        let plot = Plot(&comparison).to_string();
+        assert_eq!((plot.matches("<title>").count(), plot.matches("&lt;b>&amp;").count()), (80, 8));
+    }
+}
