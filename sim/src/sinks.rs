@@ -14,7 +14,8 @@ use tenure_connect::{
     sink::{
         ClaimError, Claimed, FlowSink, Written,
         committer::{
-            Answer, BatchId, Deadlines, Fault, Member, Nonce, PATIENCE, Payload, RowRefusal, Target, Ticket, Work,
+            Answer, BatchId, Deadlines, Fault, LINGER, Member, Nonce, PATIENCE, Payload, RowRefusal, Target, Ticket,
+            Work,
         },
         committer_task::{Answers, Group, Order, ToWriter},
     },
@@ -126,6 +127,8 @@ struct Shared {
     world: Arc<dyn World>,
     /// The backends that serve this process: it never ends its own.
     own: Mutex<BTreeSet<Backend>>,
+    /// Batches that its writers have begun, and those that went well.
+    batches: Mutex<(u64, u64)>,
 }
 
 /// A connection that something is under way on.
@@ -145,6 +148,22 @@ impl Shared {
         let backend = self.database.backend();
         lock(&self.own).insert(backend);
         Session { shared: Arc::clone(self), backend }
+    }
+
+    /// A committer that has had no trouble and has nothing under way only lingers. A lost wake-up shows in nothing else,
+    /// unless no later batch makes up for it.
+    fn expect_a_batch(self: Arc<Self>, since: (u64, u64), looks: u32) {
+        let Line { executor, pid, history, .. } = self.line.clone();
+        if since.0 != since.1 || *lock(&self.batches) != since || !executor.is_alive(pid) || executor.is_frozen(pid) {
+            return;
+        }
+        match looks {
+            0 => history.accuse(Violation {
+                rule: "batches_do_not_wait",
+                detail: format!("{pid} sends nothing to db{}", self.number),
+            }),
+            _ => executor.after(LINGER * 4, move || self.expect_a_batch(since, looks - 1)),
+        }
     }
 
     fn place(&self) -> Place {
@@ -198,7 +217,8 @@ impl SimSinks {
         let hub = |(number, database): (usize, &Database)| {
             let (answers, answered) = mpsc::unbounded_channel();
             let (line, database, own) = (line.clone(), database.clone(), Mutex::default());
-            let shared = Arc::new(Shared { number, database, line, world: Arc::clone(world), own });
+            let shared =
+                Arc::new(Shared { number, database, line, world: Arc::clone(world), own, batches: Mutex::default() });
             let writers = (0..WRITERS).map(|_| writer(&shared, &answers)).collect();
             let group = Group::start(Arc::clone(world), dice.fork(&format!("nonces{number}")), writers, answered);
             Arc::new(Hub { shared, group })
@@ -241,7 +261,9 @@ impl Writer {
         while let Some(order) = self.orders.recv().await {
             // Who is cut off now has been answered.
             let Order::Do(batch, work) = order else { continue };
+            lock(&self.shared.batches).0 += 1;
             let answer = self.attend(batch, work).await;
+            lock(&self.shared.batches).1 += u64::from(matches!(answer, Answer::Done { .. }));
             if self.answers.send((batch, answer)).is_err() {
                 return;
             }
@@ -505,6 +527,10 @@ impl FlowSink for Door {
             let (all, database) = (batch.rows.len() as u64, &hub.shared.database);
             let bad = batch.rows.iter().filter(|row| database.refuses(&grant.flow, number(*row))).count() as u64;
             let permit = Permit { grant: &grant, until };
+            if !strict {
+                let since = *lock(&hub.shared.batches);
+                Arc::clone(&hub.shared).expect_a_batch(since, 3);
+            }
             let written = hub.group.write(permit, seq, Target::from(TABLE), Rows(batch)).await;
             if let Written::Settled { rows, rejected } = written {
                 if (rows, rejected) != (all - bad, bad) {
