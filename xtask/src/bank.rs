@@ -33,6 +33,8 @@ pub(crate) const TRANSFER_SEED: u64 = 2_000_000;
 const BANKS: &[Bank] = &[
     Bank { dir: "sim/bugs", package: "tenure-sim", run: &["run", "--no-shrink"], first: 0 },
     Bank { dir: "sim/catalog/bugs", package: "tenure-sim", run: &["run", "--no-shrink"], first: CATALOG_SEED },
+    Bank { dir: "sim/transfers/bugs", package: "tenure-sim", run: &["run", "--no-shrink"], first: TRANSFER_SEED },
+    Bank { dir: "sim/directors/bugs", package: "tenure-sim-directors", run: &[], first: 0 },
     Bank {
         dir: "sim/embedded/bugs",
         package: "tenure-sim-embedded",
@@ -51,7 +53,7 @@ const BANKS: &[Bank] = &[
 const SEEDS: u64 = 1_000;
 
 /// There are so many at least.
-const BUGS_MIN: usize = 104;
+const BUGS_MIN: usize = 122;
 
 struct Bug {
     name: String,
