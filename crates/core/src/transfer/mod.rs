@@ -6,14 +6,11 @@
 pub mod notifications;
 pub mod profile;
 pub mod rules;
+pub(crate) mod stored;
 
-use std::fmt;
-
-use serde::{Deserialize, Serialize};
-
+pub use self::stored::{Transfer, TransferState};
 use crate::{
     cluster_state::ClusterState,
-    director::BaseUrl,
     id::{FlowId, Revision},
     lifecycle::{Lifecycle, Records},
     record::{Desired, Flow, StopRecord},
@@ -23,43 +20,6 @@ use crate::{
 pub const ID_PREFIX: &str = "dps.";
 /// So many transfers that have ended are kept.
 pub const ENDED_KEPT: usize = 10_000;
-
-/// The states of the protocol that a synchronous data plane has.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "UPPERCASE")]
-pub enum TransferState {
-    /// A consumer takes data, and has not been told that it comes.
-    Prepared,
-    /// Data flows.
-    Started,
-    /// None does.
-    Suspended,
-    /// All of it has. Final.
-    Completed,
-    /// No more will. Final.
-    Terminated,
-}
-
-/// What a flow's record has of its transfer.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Transfer {
-    /// As the control plane spells it.
-    pub id: String,
-    /// The name of its profile.
-    pub profile: String,
-    /// Of the message that made it, without its id: a restarted control plane says the same under a new one.
-    pub digest: String,
-    /// Where that message wanted to be notified.
-    pub callback: Option<BaseUrl>,
-    /// The state that was reached when the desired one was asked for; while it runs, its state.
-    pub reached: TransferState,
-    /// Only a stop record of a later revision than this answers what is desired.
-    pub since: Revision,
-    /// The control plane knows of its end, or is told no more.
-    pub notified: bool,
-    /// The first message and the latest, each with the state that it was answered with.
-    pub answered: Vec<(String, TransferState)>,
-}
 
 /// A transfer's records at one revision.
 #[derive(Clone, Copy, Debug)]
@@ -120,17 +80,4 @@ pub fn retired(state: &ClusterState, kept: usize) -> Vec<Records<'_>> {
     ended.sort_by_key(|records| records.flow.modified);
     ended.truncate(ended.len().saturating_sub(kept));
     ended
-}
-
-impl TransferState {
-    /// True if it never changes.
-    pub fn is_final(self) -> bool {
-        matches!(self, TransferState::Completed | TransferState::Terminated)
-    }
-}
-
-impl fmt::Display for TransferState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&format!("{self:?}").to_uppercase())
-    }
 }
