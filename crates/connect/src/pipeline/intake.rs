@@ -1,0 +1,248 @@
+//! From chunks to the next batch, within a window that follows the sink's pace.
+
+use std::{collections::VecDeque, sync::atomic::Ordering, time::Duration};
+
+use tenure_core::flow::Spec;
+
+use super::parts::Parts;
+use crate::{
+    codec::{Decoded, Decoder},
+    memory::Share,
+    record::{Batch, Position},
+    source::{Chunk, End},
+};
+
+/// A flow reads no further while this many records wait for their sink. As many again may be on
+/// their way to it: a flow's window holds two batches, so that reading and writing overlap.
+pub const BATCH_RECORDS: usize = 2048;
+/// The same in bytes of memory. The record that passes the mark is still taken.
+pub const BATCH_BYTES: usize = 512 * 1024;
+/// So many times as much may wait while the feed is quicker than its sink and the sink is quick: one
+/// commit then carries more. Where many flows share a sink, their writes take longer and windows stay small.
+pub const WIDEST: usize = 8;
+/// While the sink is slow fewer may wait, but never fewer than this: what is lost with an attempt is sent again,
+/// and a batch that takes long keeps others waiting.
+pub const NARROWEST: usize = 32;
+/// A window grows when its batch was written within this time.
+const QUICK: Duration = Duration::from_millis(100);
+/// A sink that takes longer has a feed wait for it.
+pub(super) const SLOW: Duration = Duration::from_millis(400);
+/// A batch should not take longer; a window that makes larger ones shrinks.
+const IN_GOOD_TIME: Duration = Duration::from_secs(1);
+/// Of a feed whose other end waits for signs of life so many bytes are read though there is no room for their
+/// records: among them are the questions.
+const AHEAD_BYTES: usize = 8 * 1024 * 1024;
+
+pub(super) struct Intake {
+    pub(super) decoder: Decoder,
+    /// Grows while a batch is on its way.
+    pub(super) pending: Batch,
+    /// What its rejected records take of memory.
+    rejected: usize,
+    /// So many records may wait, and as much of [`BATCH_BYTES`] as they are of [`BATCH_RECORDS`].
+    window: usize,
+    /// What the batch on its way takes of memory, and how many records it holds.
+    sent: usize,
+    pub(super) sent_records: usize,
+    /// What both take of the node's.
+    share: Share,
+    /// What did not fit the window, in its order.
+    ahead: VecDeque<Rest>,
+    /// How many bytes that are.
+    ahead_bytes: usize,
+}
+
+/// A chunk, or what is left of it.
+struct Rest {
+    bytes: Vec<u8>,
+    /// How many of them are taken in already.
+    done: usize,
+    end: End,
+    /// True if something of the chunk was taken in before.
+    begun: bool,
+}
+
+impl Intake {
+    pub(super) fn new(spec: &Spec, settled: Option<Position>, share: Share, window: usize) -> Intake {
+        Intake {
+            decoder: Decoder::new(spec, settled),
+            pending: Batch::default(),
+            rejected: 0,
+            window,
+            sent: 0,
+            sent_records: 0,
+            share,
+            ahead: VecDeque::new(),
+            ahead_bytes: 0,
+        }
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        let waiting = self.waiting();
+        waiting >= self.window
+            || self.weight() >= BATCH_BYTES * self.window / BATCH_RECORDS
+            // Who has nothing may always take something, or it would never go on.
+            || (waiting > 0 && self.share.is_short())
+    }
+
+    fn waiting(&self) -> usize {
+        self.pending.rows.len() + self.pending.rejected.len()
+    }
+
+    fn weight(&self) -> usize {
+        self.pending.rows.weight() + self.rejected
+    }
+
+    /// The batch under way was written in that time.
+    pub(super) fn settled(&mut self, took: Duration) {
+        if took > IN_GOOD_TIME {
+            let fitting = self.window as u128 * IN_GOOD_TIME.as_millis() / took.as_millis();
+            self.window = (fitting as usize).max(NARROWEST);
+        } else if took > SLOW && self.window > BATCH_RECORDS {
+            self.window = (self.window / 2).max(BATCH_RECORDS);
+        } else if took < if self.window < BATCH_RECORDS { SLOW } else { QUICK }
+            && self.is_full()
+            && self.sent_records >= self.window / 2
+        {
+            // A small one is quick at any sink.
+            self.window = (self.window * 2).min(BATCH_RECORDS * WIDEST);
+        }
+        self.sent = 0;
+        self.share.set(self.weight() + self.ahead_bytes);
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.pending.is_empty() && self.ahead.is_empty()
+    }
+
+    pub(super) fn forget(&mut self) {
+        self.pending = Batch::default();
+        self.rejected = 0;
+        self.ahead = VecDeque::new();
+        self.ahead_bytes = 0;
+    }
+
+    pub(super) fn send_off(&mut self) -> Batch {
+        (self.sent, self.sent_records) = (self.weight(), self.waiting());
+        self.rejected = 0;
+        std::mem::take(&mut self.pending)
+    }
+
+    /// What does not fit the window is kept for later.
+    pub(super) fn take(&mut self, chunk: Chunk<'_>, parts: &Parts) {
+        parts.gauge.bytes.fetch_add(chunk.bytes.len() as u64, Ordering::Relaxed);
+        if self.is_full() || !self.ahead.is_empty() {
+            self.keep(chunk.bytes, chunk.end, false);
+        } else {
+            self.take_in(chunk, parts);
+        }
+    }
+
+    fn take_in(&mut self, Chunk { bytes, end }: Chunk<'_>, parts: &Parts) {
+        if end == End::Record
+            && let Some(decoded) = self.decoder.message(bytes, &mut self.pending)
+        {
+            self.weigh(decoded);
+            self.note(decoded, parts);
+        } else if let Some(done) = self.decode(bytes, end, parts) {
+            self.keep(&bytes[done..], end, true);
+        }
+    }
+
+    pub(super) fn has_room_ahead(&self) -> bool {
+        self.ahead_bytes < AHEAD_BYTES && self.share.has_plenty()
+    }
+
+    fn keep(&mut self, bytes: &[u8], end: End, begun: bool) {
+        self.ahead_bytes += bytes.len();
+        self.ahead.push_back(Rest { bytes: bytes.to_vec(), done: 0, end, begun });
+        self.share.set(self.sent + self.weight() + self.ahead_bytes);
+    }
+
+    /// Goes on with what did not fit before. True if that changed anything.
+    pub(super) fn digest(&mut self, parts: &Parts) -> bool {
+        if self.is_full() {
+            return false;
+        }
+        let Some(mut rest) = self.ahead.pop_front() else { return false };
+        self.ahead_bytes -= rest.bytes.len() - rest.done;
+        if rest.begun {
+            if let Some(more) = self.decode(&rest.bytes[rest.done..], rest.end, parts) {
+                rest.done += more;
+                self.ahead_bytes += rest.bytes.len() - rest.done;
+                self.ahead.push_front(rest);
+            }
+        } else {
+            let before = self.ahead.len();
+            self.take_in(Chunk { bytes: &rest.bytes, end: rest.end }, parts);
+            // What did not fit of it comes first again.
+            let left = self.ahead.len() - before;
+            self.ahead.rotate_right(left);
+        }
+        if self.ahead.is_empty() {
+            self.ahead = VecDeque::new();
+        }
+        true
+    }
+
+    /// None if all was taken in; else the window is full, and so many bytes were.
+    fn decode(&mut self, bytes: &[u8], end: End, parts: &Parts) -> Option<usize> {
+        let mut total = Decoded::default();
+        let done = self.records(bytes, end, &mut total);
+        self.note(total, parts);
+        done
+    }
+
+    fn records(&mut self, bytes: &[u8], end: End, total: &mut Decoded) -> Option<usize> {
+        let mut input = bytes;
+        while let Some(decoded) = self.decoder.next(&mut input, &mut self.pending) {
+            *total += decoded;
+            self.weigh(decoded);
+            if self.is_full() && (end != End::Open || !input.is_empty()) {
+                return Some(bytes.len() - input.len());
+            }
+        }
+        let last = match end {
+            End::Open => None,
+            End::Record => self.decoder.end_record(&mut self.pending),
+            End::Closed => self.decoder.close(&mut self.pending),
+        };
+        if let Some(decoded) = last {
+            *total += decoded;
+            self.weigh(decoded);
+        }
+        None
+    }
+
+    /// Rows know their own weight.
+    fn weigh(&mut self, Decoded { rejected, .. }: Decoded) {
+        let last = self.pending.rejected.iter().rev().take(rejected);
+        self.rejected += last.map(|rejected| rejected.raw.len()).sum::<usize>();
+    }
+
+    fn note(&mut self, decoded: Decoded, parts: &Parts) {
+        let Decoded { rows, repeated, unwanted, rejected } = decoded;
+        let gauge = &parts.gauge;
+        self.share.set(self.sent + self.weight() + self.ahead_bytes);
+        if rows > 0 {
+            gauge.repeating.is_over();
+            gauge.empty_column.store(self.decoder.empty_column().map_or(0, |at| at as u64 + 1), Ordering::Relaxed);
+        } else if repeated > 0 {
+            gauge.repeating.holds(parts.world.now());
+        }
+        if repeated > 0 && self.decoder.went_back() {
+            gauge.went_back.store(true, Ordering::Relaxed);
+        }
+        if self.decoder.unfinished() == 0 || rows + repeated + unwanted + rejected > 0 {
+            gauge.unended.is_over();
+        } else {
+            gauge.unended.holds(parts.world.now());
+        }
+        // What cannot be read may be an upstream's own `pong`, and that it lives says nothing of its feed.
+        if rows + repeated > 0 {
+            gauge.last_record.store(parts.world.now().0, Ordering::Relaxed);
+        }
+        gauge.repeated.fetch_add(repeated as u64, Ordering::Relaxed);
+        gauge.unwanted.fetch_add(unwanted as u64, Ordering::Relaxed);
+    }
+}
