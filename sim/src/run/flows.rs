@@ -1,0 +1,68 @@
+//! The flows of a trial, and their feeds.
+
+use std::time::Duration;
+
+use tenure::read_model::ClusterSnapshot;
+use tenure_core::{
+    flow::{Document, Spec},
+    id::FlowId,
+    moment::Dice,
+};
+
+use crate::upstream::{Class, Feed};
+
+/// So many databases take their records.
+pub(super) const SINKS: usize = 2;
+/// One flow of so many has a sink without a fence.
+const UNFENCED_ONE_IN: usize = 25;
+
+/// A flow and its feed.
+pub(super) fn flow(n: usize, dice: &mut Dice) -> (Spec, Feed) {
+    let class = match dice.below(10) {
+        0 | 1 => Class::Forgets,
+        2 | 3 => Class::Overlaps(1 + dice.below(20)),
+        _ => Class::Resumes,
+    };
+    let alone = dice.below(5) == 0;
+    // Most talk, some are quiet.
+    let every = Duration::from_millis(match dice.below(5) {
+        0 => 15_000 + dice.below(25_000),
+        _ => 400 + dice.below(10_000),
+    });
+    let first = Duration::from_millis(1_000 + dice.below(5_000));
+    // What a feed that forgets has sent is not known here.
+    let poison = (class != Class::Forgets && dice.below(8) == 0).then(|| 1 + dice.below(30));
+    let hello = if class == Class::Forgets { "" } else { r#","hello":"FROM {position}""# };
+    let readers = if alone { r#","readers":"one""# } else { "" };
+    let position = if class == Class::Forgets { "" } else { r#""position":{"at":"/n","order":"increasing"}"# };
+    let sink = dice.below(SINKS as u64);
+    let text = format!(
+        r#"{{"id":"f{n:03}","source":{{"tcp":{{"address":"up:1"{hello}}}{readers}}},"codec":{{"ndjson":{{{position}}}}},
+            "sink":{{"postgres":{{"url":{{"env":"DB{sink}"}},"table":"t","columns":{{"n":"/n"}}}}}}}}"#
+    );
+    let feed = Feed { class, alone, unfenced: false, every, first, poison };
+    if n % UNFENCED_ONE_IN == UNFENCED_ONE_IN / 2 {
+        // Nothing keeps a position for it.
+        let text = format!(
+            r#"{{"id":"f{n:03}","source":{{"tcp":{{"address":"up:1"}}}},"codec":{{"ndjson":{{}}}},"sink":{{"stdout":{{}}}}}}"#
+        );
+        return (document(&text), Feed { class: Class::Forgets, alone: false, unfenced: true, poison: None, ..feed });
+    }
+    (document(&text), feed)
+}
+
+fn document(text: &str) -> Spec {
+    let document: Document = serde_json::from_str(text).expect("a flow document");
+    document.check().expect("a good flow document")
+}
+
+pub(super) fn relabelled(spec: &Spec, n: usize) -> Option<Spec> {
+    let mut document = spec.document().clone();
+    document.labels.insert("again".to_owned(), n.to_string());
+    document.check().ok()
+}
+
+/// True for a flow that is there and that nobody wants stopped.
+pub(super) fn is_to_run(snapshot: &ClusterSnapshot, flow: &FlowId) -> bool {
+    snapshot.records().flows.get(flow).is_some_and(|flow| flow.value.desired.outcome().is_none())
+}

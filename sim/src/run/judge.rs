@@ -1,0 +1,101 @@
+//! What is judged by looking at servers and sinks, because no event tells it.
+
+use tenure::{api::backend::Backend, read_model::ObservedFlow, runtime::backend::ServerBackend};
+use tenure_core::{
+    cluster_state::ClusterState,
+    flow::State,
+    id::FlowId,
+    placement::{Policy, plan::preview},
+};
+
+use super::{flows::is_to_run, stage::Stage};
+use crate::{invariant::Violation, upstream::Class};
+
+impl Stage {
+    pub(super) fn judge_reasons(&self, backend: &ServerBackend) {
+        let snapshot = backend.read_model.snapshot();
+        let flows = self.documents.iter().filter_map(|spec| snapshot.flow(backend.now(), &spec.id));
+        for ObservedFlow { id, state, .. } in
+            flows.filter(|flow| flow.state != State::Running && flow.reason.is_none() && is_to_run(&snapshot, flow.id))
+        {
+            let detail = format!("{id} is {state}, and nobody says why");
+            self.around.history.accuse(Violation { rule: "reasons_are_given", detail });
+        }
+    }
+
+    /// What peace shows first: nobody is without a home any more, by whichever server one looks at.
+    pub(super) fn judge_placing(&self) {
+        let servers = self.cluster.look_at_all(|backend| {
+            let snapshot = backend.read_model.snapshot();
+            self.documents
+                .iter()
+                .filter(|spec| is_to_run(&snapshot, &spec.id))
+                .for_each(|spec| self.judge_holder(snapshot.records(), &spec.id));
+        });
+        if servers == 0 {
+            self.accuse("every_flow_runs", "no server is up at peace".to_owned());
+        }
+    }
+
+    fn judge_holder(&self, cluster_state: &ClusterState, id: &FlowId) {
+        let holder = cluster_state.assignments.get(id);
+        if !holder.is_some_and(|a| a.value.is_out() && cluster_state.is_live(&a.value.node, a.value.session)) {
+            let has = holder.map(|a| a.value.to_string());
+            let wanted = cluster_state.flows.get(id).map(|flow| format!("{:?}", flow.value.desired));
+            self.accuse("every_flow_runs", format!("{id} has no live holder: {has:?}, wanted {wanted:?}"));
+        }
+    }
+
+    fn accuse(&self, rule: &'static str, detail: String) {
+        self.around.history.accuse(Violation { rule, detail });
+    }
+
+    /// Then everything runs, and there is nothing to do.
+    pub(super) fn judge_running(&self) {
+        self.cluster.look_at_all(|backend| {
+            let snapshot = backend.read_model.snapshot();
+            let cluster_state = snapshot.records();
+            let plan = preview(cluster_state, &Policy::default());
+            if let Some(first) = plan.moves.first() {
+                let detail = format!("{} moves are planned at rest; the first: {first:?}", plan.moves.len());
+                self.accuse("plan_is_stable", detail);
+            }
+            for (name, _) in cluster_state.nodes.iter().filter(|(_, node)| node.value.suspected) {
+                self.accuse("suspicions_end", format!("{name} lives and is suspected at peace"));
+            }
+            self.documents.iter().for_each(|spec| self.judge_holder(cluster_state, &spec.id));
+            let flows = self.documents.iter().filter_map(|spec| snapshot.flow(backend.now(), &spec.id));
+            for ObservedFlow { id, state, reason, .. } in flows.filter(|flow| flow.state != State::Running) {
+                self.accuse("every_flow_runs", format!("{id} is {state:?} at peace: {reason:?}"));
+            }
+        });
+    }
+
+    /// And when the feeds have run dry, everything is in the sinks.
+    pub(super) fn judge_records(&self, id: &FlowId) {
+        let accuse = |rule, detail| self.around.history.accuse(Violation { rule, detail });
+        let upstream = &self.around.upstream;
+        let Some(feed) = upstream.feed(id) else { return };
+        let table = self.around.databases.iter().flat_map(|database| database.table(id)).collect::<Vec<_>>();
+        let newest = upstream.newest(id);
+        if feed.class == Class::Forgets {
+            let last = if feed.unfenced { self.around.paper.last(id) } else { table.last().copied() };
+            if newest > upstream.forgotten(id) && last != Some(newest) {
+                accuse("exactly_once", format!("{id}: the last record is {last:?} of {newest}"));
+            }
+            return;
+        }
+        let aside = self.around.databases.iter().flat_map(|database| database.aside(id)).collect::<Vec<_>>();
+        let bad = feed.poison.filter(|bad| *bad <= newest);
+        if aside != bad.into_iter().collect::<Vec<_>>() {
+            accuse("exactly_once", format!("{id}: {aside:?} are aside and {bad:?} should be"));
+        }
+        let good = (1..=newest).filter(|record| Some(*record) != bad);
+        let wrong = good.zip(table.iter().copied().chain(std::iter::repeat(0))).find(|(want, has)| want != has);
+        if let Some((want, has)) = wrong {
+            accuse("exactly_once", format!("{id}: {has} where {want} of {newest} should be"));
+        } else if table.len() as u64 > newest - u64::from(bad.is_some()) {
+            accuse("exactly_once", format!("{id}: {} records of {newest}", table.len()));
+        }
+    }
+}

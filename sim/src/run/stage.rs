@@ -1,0 +1,148 @@
+//! The world of one seed, before anything happens in it.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use tenure_core::{
+    flow::Spec,
+    id::{FlowId, NodeName},
+    moment::Dice,
+};
+
+use super::flows::{SINKS, flow};
+use crate::{
+    catalog::{
+        self,
+        list::{self, List},
+    },
+    cluster::{Blueprint, Cluster, Surroundings},
+    database::Database,
+    executor::Executor,
+    history::History,
+    neighbours::NoisyNeighbours,
+    net::Net,
+    stdout::Paper,
+    store::SimStore,
+    time::{Clock, PROMISED_PPM},
+    transfers::{self, partners::Partners},
+    upstream::{Class, Feed, Upstream},
+};
+
+/// The capacity of the smallest node.
+const SMALL: u64 = 12;
+/// How many flows a node starts in a second.
+const PACE: u32 = 40;
+/// In one trial of so many one machine's clock breaks its promise, by so much at the most.
+const WRONG_CLOCK_ONE_IN: u64 = 10;
+const WRONG_PPM: u64 = 50_000;
+
+/// How big a trial is.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Size {
+    /// Machines that serve.
+    pub servers: usize,
+    /// Machines that only work.
+    pub workers: usize,
+    /// Flows.
+    pub flows: usize,
+    /// How long trouble may come.
+    pub chaos: Duration,
+    /// How much of it.
+    pub faults: u64,
+}
+
+impl Size {
+    /// The standard trial, and some corners.
+    pub fn of(dice: &mut Dice) -> Size {
+        let chaos = Duration::from_secs(500);
+        let faults = 20 + dice.below(41);
+        match dice.below(20) {
+            0 => Size { servers: 1, workers: 0, flows: 20, chaos, faults },
+            1 => Size { servers: 1, workers: 1, flows: 20, chaos, faults },
+            2 => Size { servers: 3, workers: 4, flows: 0, chaos, faults },
+            _ => Size { servers: 3, workers: 5, flows: 200, chaos, faults },
+        }
+    }
+}
+
+/// Clones share it.
+#[derive(Clone)]
+pub(super) struct Stage {
+    pub(super) around: Surroundings,
+    pub(super) cluster: Cluster,
+    pub(super) documents: Vec<Spec>,
+}
+
+impl Stage {
+    pub(super) fn build(dice: &Dice, size: Size, seed: u64, keep: bool) -> Stage {
+        let has_catalog = catalog::SEEDS.contains(&seed);
+        let executor = Executor::new();
+        let history = History::new(executor.clone(), keep);
+        let net = Net::new(dice.fork("net"));
+        let mut clocks = dice.fork("clocks");
+        // Any two clocks may differ by the promised rate, not more.
+        let mut clock = || rated(&mut clocks, PROMISED_PPM);
+        let depot = SimStore::new(executor.clone(), history.clone(), clock(), dice.fork("depot"));
+        let database = |n| Database::new(n, executor.clone(), history.clone(), dice.fork(&format!("db{n}")));
+        let databases: Vec<Database> = (0..SINKS).map(database).collect();
+        let mut kinds = dice.fork("flows");
+        let flows: Vec<(Spec, Feed)> = (0..size.flows).map(|n| flow(n, &mut kinds)).collect();
+        let mut feeds: BTreeMap<FlowId, Feed> = flows.iter().map(|(spec, feed)| (spec.id.clone(), *feed)).collect();
+        let list = has_catalog.then(|| Arc::new(Mutex::new(List::new(dice.fork("list")))));
+        for n in list::FEEDS.filter(|_| has_catalog) {
+            let feed = Feed { class: Class::Resumes, alone: false, poison: None, ..flow(0, &mut kinds).1 };
+            feeds.insert(list::flow_id(n), feed);
+        }
+        for (spec, feed) in &flows {
+            let named = kinds.below(2) == 0;
+            if let Some(record) = feed.poison {
+                databases.iter().for_each(|database| database.poison(spec.id.clone(), record, named));
+            }
+        }
+        let upstream = Upstream::new(executor.clone(), net.clone(), history.clone(), feeds, dice.fork("upstream"));
+        let partners = transfers::SEEDS.contains(&seed).then(|| Partners::new(history.clone(), dice.fork("partners")));
+        let around = Surroundings {
+            executor,
+            history,
+            net,
+            depot,
+            databases,
+            upstream,
+            paper: Paper::default(),
+            list,
+            partners,
+            neighbours: NoisyNeighbours::of(seed),
+        };
+        let mut machines = dice.fork("machines");
+        let servers_run_flows = size.workers == 0 || machines.below(2) == 0;
+        let count = size.servers + size.workers;
+        let machine = |n: usize| {
+            let server = n < size.servers;
+            let name = format!("{}{n}", if server { "s" } else { "w" });
+            Blueprint {
+                name: NodeName::new(&name).expect("a good name"),
+                server,
+                runs_flows: !server || servers_run_flows,
+                // One of them is small: its room must never be given away twice.
+                capacity: (n == count - 1 && count > 3).then_some(SMALL),
+                starts_per_second: PACE,
+            }
+        };
+        let mut blueprints: Vec<(Blueprint, Clock)> = (0..count).map(|n| (machine(n), clock())).collect();
+        if machines.below(WRONG_CLOCK_ONE_IN) == 0 && around.partners.is_none() {
+            let wrong = machines.below(count as u64) as usize;
+            blueprints[wrong].1 = rated(&mut clocks, WRONG_PPM);
+        }
+        let cluster = Cluster::new(around.clone(), blueprints, dice.fork("cluster"));
+        let documents = flows.into_iter().map(|(spec, _)| spec).collect();
+        Stage { around, cluster, documents }
+    }
+}
+
+/// A clock that is so many millionths wrong at the most.
+fn rated(dice: &mut Dice, ppm: u64) -> Clock {
+    Clock::new(1_000 + dice.below(1 << 40), dice.below(2 * ppm + 1) as i64 - ppm as i64)
+}

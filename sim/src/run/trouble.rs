@@ -1,0 +1,329 @@
+//! Faults, carried out and put right.
+
+use std::time::Duration;
+
+use tenure::api::backend::FlowChange;
+use tenure_core::{
+    flow::Spec,
+    id::FlowId,
+    record::{Cordon, Phase},
+    session::Timing,
+};
+
+use super::{
+    flows::{SINKS, relabelled},
+    stage::Stage,
+};
+use crate::{
+    cluster::Surroundings,
+    fault::{Fault, What},
+    net::{Place, Rough},
+    time::Time,
+    upstream::Class,
+};
+
+/// A restore ends later: its backup is made when some flows have stopped, it waits for sessions to be
+/// over (5.05 s), and people say something then.
+const AFTERMATH: Duration = Duration::from_secs(10);
+/// So long before a backup those flows are told to stop.
+const STOPPED_FOR: Duration = Duration::from_secs(2);
+/// How long after the store is lost transactions begin to hang.
+const HANGS_FOR: Duration = Duration::from_millis(500);
+/// One flow of so many.
+const STOPS_ONE_IN: usize = 20;
+/// So many flows of a node are stopped around the end of its session.
+const STOPS_AROUND: u32 = 10;
+/// So often people stop them anew after the restore, so long apart: nobody answers at first.
+const STOPS_ANEW: u32 = 8;
+const STOPS_ANEW_EVERY: Duration = Duration::from_secs(1);
+/// So long apart they stop those of a node that is cut off.
+const STOPS_EVERY: Duration = Duration::from_millis(250);
+/// A drain that is taken back so soon was a mistake.
+const MISTAKE: Duration = Duration::from_secs(2);
+/// So long after that, what the coordinator asks of the store is still lost.
+const LOST_AFTER: Duration = Duration::from_millis(500);
+
+/// When it is over, and what it brings with it.
+pub(super) fn over(fault: &Fault) -> Time {
+    let aftermath = if fault.what == What::Restore { AFTERMATH } else { Duration::ZERO };
+    fault.at.after(fault.lasts).after(aftermath)
+}
+
+impl Stage {
+    /// When a fault ends.
+    fn later(&self, fault: &Fault, deed: impl FnOnce(&Stage) + Send + 'static) {
+        self.at(fault.lasts, deed);
+    }
+
+    /// So much later.
+    fn at(&self, span: Duration, deed: impl FnOnce(&Stage) + Send + 'static) {
+        let this = self.clone();
+        self.around.executor.after(span, move || deed(&this));
+    }
+
+    fn machine(&self, n: usize) -> usize {
+        n % self.cluster.len()
+    }
+
+    fn flow(&self, n: usize) -> Option<&Spec> {
+        self.documents.get(n % self.documents.len().max(1))
+    }
+
+    pub(super) fn begin(&self, fault: &Fault) {
+        let Surroundings { depot, databases, upstream, .. } = &self.around;
+        match fault.what {
+            What::Kill(n) => {
+                let machine = self.machine(n);
+                self.cluster.kill(machine);
+                self.later(fault, move |this| this.cluster.start(machine));
+            }
+            What::Suspect(n) => self.cluster.suspect(n, self.machine(n)),
+            What::Reboot(n) => {
+                let machine = self.machine(n);
+                self.cluster.reboot(machine);
+                self.later(fault, move |this| this.cluster.start(machine));
+            }
+            What::Freeze(n) => self.stand_still(fault, n, false),
+            What::Pause(n) => self.stand_still(fault, n, true),
+            What::Jump(n, ms) => self.cluster.jump(self.machine(n), ms as i64 * 1000),
+            What::Leave(n) => {
+                let machine = self.machine(n);
+                self.cluster.leave(machine, fault.lasts);
+                // If it ends in another way meanwhile.
+                self.later(fault, move |this| this.cluster.start(machine));
+            }
+            What::Double(n) => {
+                let pid = self.cluster.start_double(self.machine(n));
+                self.later(fault, move |this| this.cluster.end_double(pid));
+            }
+            What::CutStore(n, way) => {
+                let machine = self.machine(n);
+                self.cut(fault, (Place::Machine(machine), Place::Store), way);
+                if way == 0 {
+                    self.stop_as_its_session_ends(machine, fault.lasts);
+                }
+            }
+            What::CutSink(n, sink, way) => {
+                self.cut(fault, (Place::Machine(self.machine(n)), Place::Sink(sink % SINKS)), way);
+            }
+            What::CutUpstream(n, way) => self.cut(fault, (Place::Machine(self.machine(n)), Place::Upstream), way),
+            What::RoughStore(n, ms, loss) => {
+                self.roughen(fault, (Place::Machine(self.machine(n)), Place::Store), ms, loss);
+            }
+            What::RoughSink(n, sink, ms, loss) => {
+                self.roughen(fault, (Place::Machine(self.machine(n)), Place::Sink(sink % SINKS)), ms, loss);
+            }
+            What::RoughNews(n, loss) => {
+                for server in 0..self.cluster.len() {
+                    self.roughen(fault, (Place::Machine(self.machine(n)), Place::Machine(server)), 3_000, loss);
+                }
+            }
+            What::CutNews(n, way) => {
+                let machine = Place::Machine(self.machine(n));
+                (0..self.cluster.len()).for_each(|server| self.cut(fault, (machine, Place::Machine(server)), way));
+            }
+            What::StoreDown => {
+                depot.outage(true);
+                self.later(fault, |this| this.around.depot.outage(false));
+            }
+            What::LeaderChange => {
+                depot.outage(true);
+                let this = self.clone();
+                self.around.executor.after(Duration::from_millis(1_100), move || this.around.depot.outage(false));
+            }
+            What::CutWatches => depot.cut_watches(),
+            What::Stall => depot.stall(2),
+            What::Compact => depot.compact(),
+            What::Restore => self.restore(fault.lasts),
+            What::SinkDown(n) => {
+                databases[n % SINKS].stop();
+                self.later(fault, move |this| this.around.databases[n % SINKS].start());
+            }
+            What::SinkFailover(n) => {
+                databases[n % SINKS].fail_over();
+                let this = self.clone();
+                self.around.executor.after(Duration::from_secs(1), move || this.around.databases[n % SINKS].start());
+            }
+            What::SinkSlow(n, times) => {
+                databases[n % SINKS].slow_down(times);
+                self.later(fault, move |this| this.around.databases[n % SINKS].speed_up(times));
+            }
+            What::SinkHangs(n) => {
+                databases[n % SINKS].hang(true);
+                self.later(fault, move |this| this.around.databases[n % SINKS].hang(false));
+            }
+            What::UpstreamDown => {
+                upstream.set_down(true);
+                self.later(fault, |this| this.around.upstream.set_down(false));
+            }
+            What::HangUp => upstream.hang_up(3),
+            What::Suspend(n, force) => self.change(fault, n, FlowChange::Suspend { force }, Some(FlowChange::Resume)),
+            What::Terminate(n, force) => {
+                self.change(fault, n, FlowChange::Terminate { force }, Some(FlowChange::Resume))
+            }
+            What::Restart(n) => self.change(fault, n, FlowChange::Restart { from_start: false }, None),
+            What::Remove(n, force) => {
+                let Some(spec) = self.flow(n).cloned() else { return };
+                self.cluster.ask(n, spec.id.clone(), FlowChange::Forget { force });
+                self.later(fault, move |this| this.cluster.apply(n, vec![spec]));
+            }
+            What::Move(n, to) => {
+                let to = self.cluster.name(self.machine(to));
+                self.change(fault, n, FlowChange::Move { to }, None);
+            }
+            What::Relabel(n) => {
+                if let Some(spec) = self.flow(n).and_then(|spec| relabelled(spec, n)) {
+                    self.cluster.apply(n, vec![spec]);
+                }
+            }
+            What::Drain(n) => {
+                let machine = self.machine(n);
+                self.cluster.cordon(n, machine, Some(Cordon::Draining));
+                self.later(fault, move |this| this.cluster.cordon(n, machine, None));
+                if fault.lasts < MISTAKE {
+                    self.mute_the_coordinator(fault.lasts + LOST_AFTER);
+                }
+            }
+            What::SuspendMany(count) => {
+                for n in 0..count as usize {
+                    self.change(fault, n * 7, FlowChange::Suspend { force: false }, Some(FlowChange::Resume));
+                }
+            }
+        }
+    }
+
+    /// A backup is made while some flows are stopped; they run again, the backup is restored, and people
+    /// stop them anew. What the backup says of the first time must not answer the second: what was sent in
+    /// between may still be on its way in a database.
+    fn restore(&self, after: Duration) {
+        let timing = Timing::default();
+        // As operators are told: no session of the former store may still be counted on.
+        let silence = timing.ttl * 1000 / (1000 - timing.rate_error_permille);
+        let stop = |this: &Stage| this.ask_of_some(&FlowChange::Suspend { force: false });
+        let resume = |this: &Stage| this.ask_of_some(&FlowChange::Resume);
+        stop(self);
+        self.at(STOPPED_FOR, |this| this.around.depot.back_up());
+        self.at(STOPPED_FOR + Duration::from_millis(100), resume);
+        self.at(STOPPED_FOR + after, |this| {
+            this.around.depot.outage(true);
+            this.around.databases.iter().for_each(|database| database.hang(true));
+            this.at(HANGS_FOR, |this| this.around.databases.iter().for_each(|database| database.hang(false)));
+        });
+        let restored = STOPPED_FOR + after + silence;
+        self.at(restored, |this| this.around.depot.restore());
+        for time in 1..=STOPS_ANEW {
+            self.at(restored + STOPS_ANEW_EVERY * time, stop);
+        }
+        self.at(restored + timing.ttl * 2, resume);
+    }
+
+    /// What the coordinator asks of the store is lost, and it hears what others do: somebody takes a mistake back
+    /// before it knows what became of its own writes about it.
+    fn mute_the_coordinator(&self, span: Duration) {
+        let office = self
+            .cluster
+            .look(|backend| backend.read_model.snapshot().records().office.as_ref().map(|o| o.value.node.clone()));
+        let Some(office) = office.flatten() else { return };
+        let Some(machine) = (0..self.cluster.len()).find(|machine| self.cluster.name(*machine) == office) else {
+            return;
+        };
+        let link = (Place::Machine(machine), Place::Store);
+        self.around.net.cut(link);
+        self.at(span, move |this| this.around.net.join(link));
+    }
+
+    /// People stop flows of a node that is cut off, around the end of its session: whether its stop is
+    /// waited for, or another node raises the fence, is decided then. The node itself reads on.
+    fn stop_as_its_session_ends(&self, machine: usize, after: Duration) {
+        let ttl = Timing::default().ttl;
+        if after < ttl * 2 {
+            return;
+        }
+        for k in 0..STOPS_AROUND {
+            self.at(ttl - STOPS_EVERY * (STOPS_AROUND - k), move |this| {
+                let name = this.cluster.name(machine);
+                let held = this.cluster.look(|backend| {
+                    let snapshot = backend.read_model.snapshot();
+                    let assignments = &snapshot.records().assignments;
+                    let holds = |id: &FlowId| {
+                        assignments.get(id).is_some_and(|a| a.value.phase == Phase::Held && a.value.node == name)
+                    };
+                    this.documents.iter().map(|spec| spec.id.clone()).filter(holds).nth(k as usize)
+                });
+                let Some(flow) = held.flatten() else { return };
+                // Not at the one that is cut off, if it is a server.
+                this.cluster.ask(machine + 1, flow.clone(), FlowChange::Suspend { force: false });
+                this.at(after, move |this| this.cluster.ask(machine + 1, flow, FlowChange::Resume));
+            });
+        }
+    }
+
+    fn ask_of_some(&self, change: &FlowChange) {
+        for (n, spec) in self.documents.iter().enumerate().step_by(STOPS_ONE_IN) {
+            self.cluster.ask(n, spec.id.clone(), change.clone());
+        }
+    }
+
+    fn stand_still(&self, fault: &Fault, n: usize, with_its_clock: bool) {
+        let machine = self.machine(n);
+        let pids = self.cluster.freeze(machine, with_its_clock);
+        let stood = if with_its_clock { fault.lasts.as_micros() as u64 } else { 0 };
+        self.later(fault, move |this| this.cluster.thaw(machine, pids, stood));
+    }
+
+    fn cut(&self, fault: &Fault, (a, b): (Place, Place), way: u64) {
+        let links: Vec<(Place, Place)> = match way {
+            0 => vec![(a, b), (b, a)],
+            1 => vec![(a, b)],
+            _ => vec![(b, a)],
+        };
+        links.iter().for_each(|link| self.around.net.cut(*link));
+        self.later(fault, move |this| links.iter().for_each(|link| this.around.net.join(*link)));
+    }
+
+    fn roughen(&self, fault: &Fault, (a, b): (Place, Place), ms: u64, loss_permille: u64) {
+        let rough = Rough { delay: Duration::from_millis(ms), loss_permille };
+        let links = [(a, b), (b, a)];
+        links.iter().for_each(|link| self.around.net.roughen(*link, rough));
+        self.later(fault, move |this| links.iter().for_each(|link| this.around.net.smooth(*link, rough)));
+    }
+
+    fn change(&self, fault: &Fault, n: usize, change: FlowChange, back: Option<FlowChange>) {
+        let Some(id) = self.flow(n).map(|spec| spec.id.clone()) else { return };
+        self.cluster.ask(n, id.clone(), change);
+        if let Some(back) = back {
+            self.later(fault, move |this| this.cluster.ask(n, id, back));
+        }
+    }
+
+    /// True for the few flows that people stop at peace. What a feed that forgets says meanwhile is lost.
+    pub(super) fn is_held_back(&self, flow: &FlowId) -> bool {
+        let forgets = self.around.upstream.feed(flow).is_some_and(|feed| feed.class == Class::Forgets);
+        !forgets && (flow.as_str().ends_with("17") || flow.as_str().ends_with('4'))
+    }
+
+    /// People want every flow to run again, and every node to be used; they insist.
+    pub(super) fn put_right(&self) {
+        const EVERY: Duration = Duration::from_secs(3);
+        const TIMES: u32 = 8;
+        self.cluster.open_all();
+        self.cluster.apply(0, self.documents.clone());
+        for time in 0..TIMES {
+            let this = self.clone();
+            self.around.executor.after(EVERY * time + Timing::default().renew, move || {
+                let stopped = this.cluster.look(|backend| {
+                    let snapshot = backend.read_model.snapshot();
+                    let stopped = |spec: &&Spec| {
+                        let flow = snapshot.records().flows.get(&spec.id).map(|flow| &flow.value);
+                        flow.is_some_and(|flow| flow.desired.outcome().is_some() && !flow.forget)
+                            && !this.is_held_back(&spec.id)
+                    };
+                    this.documents.iter().filter(stopped).map(|spec| spec.id.clone()).collect::<Vec<_>>()
+                });
+                for flow in stopped.unwrap_or_default() {
+                    this.cluster.ask(0, flow, FlowChange::Resume);
+                }
+            });
+        }
+    }
+}
