@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::atomic::AtomicU64};
 use axum::{
     Json,
     extract::{MatchedPath, Request, State},
-    http::{HeaderMap, Method, StatusCode},
+    http::{HeaderMap, Method},
     middleware::Next,
     response::Response,
 };
@@ -52,7 +52,7 @@ pub(super) async fn alive() -> Json<Value> {
 pub(super) async fn ready(State(app): State<Shared>) -> Result<Json<Value>, Problem> {
     match app.backend.ready() {
         Ok(()) => Ok(Json(json!({ "ready": true, "node": app.backend.me().as_str() }))),
-        Err(why) => Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, "not_ready", why).retry_after(1)),
+        Err(why) => Err(Problem::not_now("not_ready", why)),
     }
 }
 

@@ -37,7 +37,7 @@ pub(super) async fn locate(
     let Some((node, api)) = home else {
         let why = view.line.reason.map(|r| format!(": {}", r.detail)).unwrap_or_default();
         let detail = format!("flow {id} has no home now; it is {}{why}", view.line.state);
-        return Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, "no_home", detail).retry_after(1));
+        return Err(Problem::not_now("no_home", detail));
     };
     // Whoever came here without a token has none there, either.
     let came = if way.is_some_and(|Extension(ConnectInfo(way))| way.protected) { "https" } else { "http" };

@@ -115,11 +115,15 @@ impl Problem {
             .hint("`tenure token --help` says which tokens there are")
     }
 
+    /// The same call may succeed in a second.
+    pub fn not_now(code: &str, detail: impl Into<String>) -> Problem {
+        Problem::new(StatusCode::SERVICE_UNAVAILABLE, code, detail).retry_after(1)
+    }
+
     /// No server can be reached, or none takes writes.
     pub fn unavailable(detail: impl Into<String>) -> Problem {
-        Problem::new(StatusCode::SERVICE_UNAVAILABLE, "cluster_unavailable", detail)
+        Problem::not_now("cluster_unavailable", detail)
             .hint("running flows go on; try again, and see `tenure cluster status`")
-            .retry_after(1)
     }
 
     /// A body that is longer than allowed.

@@ -42,7 +42,7 @@ pub(super) async fn to_service(State(live): Live, uri: Uri) -> Response {
         }
         Choice::Withheld(name, withheld) => not_offered(name, withheld).into_response(),
         Choice::Unknown => {
-            not_now("not_settled", format!("this director has just started, and has not heard of {path} yet"))
+            Problem::not_now("not_settled", format!("this director has just started, and has not heard of {path} yet"))
                 .into_response()
         }
         Choice::Nowhere => {
@@ -66,10 +66,10 @@ pub(super) async fn to_flow(State(live): Live, Path(id): Path<String>) -> Result
                 .into_response()
         }
         Choice::Withheld(node, withheld) => {
-            not_now("no_home", format!("flow {id} was on {node}: {}", why(withheld).1)).into_response()
+            Problem::not_now("no_home", format!("flow {id} was on {node}: {}", why(withheld).1)).into_response()
         }
         Choice::Unknown | Choice::Nowhere => {
-            not_now("no_home", format!("no node says that it holds a flow {id}")).into_response()
+            Problem::not_now("no_home", format!("no node says that it holds a flow {id}")).into_response()
         }
     };
     live.counters.answered(answer.status().as_u16());
@@ -90,9 +90,5 @@ pub(super) fn why(withheld: Withheld<'_>) -> (&'static str, String) {
 fn not_offered(name: &ServiceName, withheld: Withheld<'_>) -> Problem {
     let (code, words) = why(withheld);
     let again = if let Withheld::Downtime(left, _) = withheld { left.as_secs().clamp(1, 60) } else { 5 };
-    not_now(code, format!("{name} serves it; {words}")).retry_after(again as u32)
-}
-
-fn not_now(code: &str, detail: String) -> Problem {
-    Problem::new(StatusCode::SERVICE_UNAVAILABLE, code, detail).retry_after(1)
+    Problem::not_now(code, format!("{name} serves it; {words}")).retry_after(again as u32)
 }
