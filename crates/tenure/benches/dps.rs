@@ -2,8 +2,10 @@
 
 #[path = "../tests/cluster/mod.rs"]
 mod cluster;
+#[allow(dead_code, reason = "the tests use the rest")]
 #[path = "../tests/dps/partner.rs"]
 mod partner;
+#[allow(dead_code, reason = "the tests use the rest")]
 #[path = "../tests/dps/plane.rs"]
 mod plane;
 

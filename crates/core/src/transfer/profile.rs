@@ -15,6 +15,8 @@ use crate::{
 /// What every transfer is labelled with.
 const LABELS: [&str; 3] = ["dataset", "agreement", "counterparty"];
 const VALUE_MAX: usize = 1024;
+/// The one profile whose specification allows nothing but https.
+const HTTPS_ONLY: &str = "https://w3id.org/dspace-sig/profile/http-push";
 
 /// One kind of transfer.
 #[derive(Clone, PartialEq, Debug, Deserialize)]
@@ -51,6 +53,28 @@ pub enum OpenEnd {
     To(HttpSink),
     /// A consumer's, which takes POSTs with this token.
     From(Secret),
+}
+
+/// Where a message wants the data.
+#[derive(Clone, Debug)]
+pub struct PushAddress {
+    /// How it gets there.
+    pub sink: HttpSink,
+    /// Beside the URL, which is sealed before its transfer's profile is known.
+    pub is_https: bool,
+}
+
+impl PushAddress {
+    /// Its sink, for a transfer of the profile with that name.
+    ///
+    /// # Errors
+    /// The profile does not allow it.
+    pub fn sink_in(self, profile: &str) -> Result<HttpSink, String> {
+        if profile == HTTPS_ONLY && !self.is_https {
+            return Err("dataAddress.endpoint must be https in this profile".to_owned());
+        }
+        Ok(self.sink)
+    }
 }
 
 impl Profile {

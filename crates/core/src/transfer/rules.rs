@@ -4,6 +4,7 @@
 use super::{
     FoundTransfer, Transfer,
     TransferState::{self, Completed, Prepared, Started, Suspended, Terminated},
+    profile::PushAddress,
 };
 use crate::{
     director::BaseUrl,
@@ -38,7 +39,7 @@ pub enum Verb {
     /// Stop for now.
     Suspend,
     /// Go on, perhaps to another address.
-    Resume(Option<Result<Sink, String>>),
+    Resume(Option<Result<PushAddress, String>>),
     /// Stop for good.
     Terminate,
     /// The other side has sent everything.
@@ -146,8 +147,9 @@ fn changed(found: FoundTransfer<'_>, signal: &Signal, next: TransferState) -> Re
         (transfer.since, transfer.notified) = (found.at, next.is_final());
     }
     // A consumer's sink is its operator's.
-    if let (Verb::Resume(Some(sink)), Started) = (&signal.verb, first_state(&flow.document)) {
-        flow.document.sink = sink.clone().map_err(Denial::Invalid)?;
+    if let (Verb::Resume(Some(address)), Started) = (&signal.verb, first_state(&flow.document)) {
+        let sink = address.clone().and_then(|address| address.sink_in(&transfer.profile));
+        flow.document.sink = Sink::Http(sink.map_err(Denial::Invalid)?);
     }
     transfer.answered.extend(signal.message.iter().map(|message| (message.clone(), next)));
     if transfer.answered.len() > ANSWERED_MAX {
@@ -160,7 +162,7 @@ impl HasSecrets for Signal {
     fn change_secrets(&mut self, change: &mut dyn FnMut(&mut Secret)) {
         match &mut self.verb {
             Verb::Create(_, Ok(new)) => new.document.change_secrets(change),
-            Verb::Resume(Some(Ok(sink))) => sink.change_secrets(change),
+            Verb::Resume(Some(Ok(address))) => address.sink.change_secrets(change),
             _ => (),
         }
     }

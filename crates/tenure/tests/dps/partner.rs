@@ -1,7 +1,5 @@
 //! A web server that keeps what it is sent: a receiver of data, and a control plane's ear.
 
-#![allow(dead_code)]
-
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex, MutexGuard},

@@ -1,7 +1,5 @@
 //! A cluster that is a data plane, and a control plane with the habits of EDC's.
 
-#![allow(dead_code)]
-
 use std::{
     sync::atomic::{AtomicUsize, Ordering::Relaxed},
     time::{Duration, Instant},
@@ -36,6 +34,9 @@ codec.ndjson.position = { at = "/seq", order = "increasing" }
 sink.postgres = { url.env = "PG_URL", table = "trades", columns = { feed = "/feed", seq = { at = "/seq", type = "bigint" }, agreement.param = "agreement" } }
 [dps.profile.count-push.send]
 source = { exec = { name = "count", hello = "{position|0} {last}\n" }, finite = true }
+codec.ndjson.position = "/seq"
+[dps.profile."https://w3id.org/dspace-sig/profile/http-push".send]
+source.tcp = { address = "FEEDS", hello = "SUBSCRIBE {topic} FROM {position}\n" }
 codec.ndjson.position = "/seq"
 [exec.count]
 command = ["/bin/sh", "-c", 'read at last; seq $((at + 1)) $last | sed "s/.*/{\"seq\":&}/"']

@@ -55,3 +55,17 @@ async fn no_address_out_of_a_message_is_called_outside_reach() {
     figure(format!("the unlisted server saw {} connections", unlisted.book().connections));
     assert_eq!(unlisted.book().connections, 0);
 }
+
+#[tokio::test]
+async fn the_standard_profile_takes_only_https_at_its_start_and_when_it_resumes() {
+    let (bed, plane) = data_plane(&["all"], &FeedPlan::new(1), false).await;
+    let mut message = plane.start_message("t", bed.server.name(0));
+    message["profile"] = json!("https://w3id.org/dspace-sig/profile/http-push");
+    for call in ["start", "t/resume"] {
+        message["dataAddress"]["endpoint"] = json!(plane.partner.url);
+        let (status, problem) = plane.call(0, call, &message).await;
+        assert!(status == 400 && problem.to_string().contains("must be https"), "{call}: {problem}");
+        message["dataAddress"]["endpoint"] = json!(plane.partner.url.replace("http", "https"));
+        plane.ok(0, call, &message).await;
+    }
+}

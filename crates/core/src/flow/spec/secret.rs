@@ -9,7 +9,7 @@ use std::{
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Document, Sink, Text};
+use super::{Document, HttpSink, Sink, Text};
 
 /// What answers show in the place of a secret.
 pub const HIDDEN: &str = "***";
@@ -101,14 +101,18 @@ impl HasSecrets for Text {
     }
 }
 
+impl HasSecrets for HttpSink {
+    fn change_secrets(&mut self, change: &mut dyn FnMut(&mut Secret)) {
+        self.headers.values_mut().chain([&mut self.url]).for_each(|text| text.change_secrets(change));
+    }
+}
+
 impl HasSecrets for Sink {
     fn change_secrets(&mut self, change: &mut dyn FnMut(&mut Secret)) {
         match self {
             Sink::Postgres(sink) => change(&mut sink.url),
             Sink::MongoDb(sink) => change(&mut sink.url),
-            Sink::Http(sink) => {
-                sink.headers.values_mut().chain([&mut sink.url]).for_each(|text| text.change_secrets(change))
-            }
+            Sink::Http(sink) => sink.change_secrets(change),
             Sink::Sqlite(_) | Sink::Stdout(_) => (),
         }
     }

@@ -12,9 +12,9 @@ use serde_json::Value;
 use tenure_connect::{percent, secret::is_same};
 use tenure_core::{
     director::BaseUrl,
-    flow::spec::{HttpSink, Secret, Sink},
+    flow::spec::Secret,
     transfer::{
-        profile::OpenEnd,
+        profile::{OpenEnd, PushAddress},
         rules::{Denial, NewTransfer, Signal, Verb},
     },
 };
@@ -30,8 +30,6 @@ use crate::{
     config::DpsConfig,
 };
 
-/// The one profile whose specification allows nothing but https.
-const HTTPS_ONLY: &str = "https://w3id.org/dspace-sig/profile/http-push";
 const READY_WITHIN: Duration = Duration::from_secs(5);
 
 pub(super) struct DataPlane {
@@ -108,7 +106,7 @@ impl DataPlane {
             "completed" => Verb::Completed,
             "status" => Verb::Status,
             "resume" => match message.data_address().map_err(bad)? {
-                Some(address) => Verb::Resume(Some(self.sink(address).await.map(Sink::Http))),
+                Some(address) => Verb::Resume(Some(self.push_address(address).await)),
                 None => Verb::Resume(None),
             },
             _ => return Err(no_such_call()),
@@ -125,10 +123,7 @@ impl DataPlane {
         let profile = self.config.profiles.get(name).ok_or_else(known)?;
         let end = if provides {
             let address = message.data_address()?.ok_or("dataAddress is missing; a push needs one")?;
-            if name == HTTPS_ONLY && !address.endpoint.starts_with("https://") {
-                return Err("dataAddress.endpoint must be https in this profile".to_owned());
-            }
-            OpenEnd::To(self.sink(address).await?)
+            OpenEnd::To(self.push_address(address).await?.sink_in(name)?)
         } else {
             let random = || getrandom::u64().map(|bits| format!("{bits:016x}")).map_err(|error| error.to_string());
             OpenEnd::From(Secret::Value(random()? + &random()?))
@@ -152,9 +147,9 @@ impl DataPlane {
         Ok(NewTransfer { id: id.to_owned(), profile: name.to_owned(), callback, document })
     }
 
-    async fn sink(&self, DataAddress { endpoint, authorization }: DataAddress) -> Result<HttpSink, String> {
+    async fn push_address(&self, DataAddress { endpoint, authorization }: DataAddress) -> Result<PushAddress, String> {
         self.judge("dataAddress.endpoint", &endpoint).await?;
-        Ok(self.config.sink(endpoint, authorization))
+        Ok(PushAddress { is_https: endpoint.starts_with("https://"), sink: self.config.sink(endpoint, authorization) })
     }
 
     async fn callback(&self, message: &Message) -> Result<BaseUrl, String> {
