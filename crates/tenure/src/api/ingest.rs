@@ -22,6 +22,7 @@ use super::{
     backend::{ApiSettings, Backend},
     problem::{PERHAPS, Problem},
     request::{self, Path},
+    uploads::{UPLOAD_MAX, Uploads},
 };
 use crate::identity::http::NeighbourClients;
 
@@ -29,8 +30,6 @@ use crate::identity::http::NeighbourClients;
 pub(super) const INLETS: &str = "/internal/inlets/";
 /// The sender's token, beside the server's own.
 const TOKEN: &str = "tenure-ingest-token";
-/// Three times the largest batch of an `http` sink.
-const BODY_MAX: usize = 16 * 1024 * 1024;
 /// A larger body is read only when the holder has taken an empty one with its token.
 const UNCHECKED_MAX: u64 = 64 * 1024;
 /// A flow that has just been made, or moves, is waited for.
@@ -49,13 +48,14 @@ const STATUSES: [(Ingested, StatusCode); 4] = [
 struct Door {
     backend: Arc<dyn Backend>,
     settings: ApiSettings,
+    uploads: Uploads,
     /// Made when it is first needed.
     neighbours: OnceLock<Option<NeighbourClients>>,
 }
 
 /// `/data/FLOW`. It asks for the flow's token and no other.
 pub(super) fn public(backend: Arc<dyn Backend>, settings: &ApiSettings) -> Router {
-    let door = Door { backend, settings: settings.clone(), neighbours: OnceLock::new() };
+    let door = Door { backend, settings: settings.clone(), uploads: Uploads::new(), neighbours: OnceLock::new() };
     let only_post =
         async || Problem::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", "records are sent by POST");
     Router::new().route("/data/{id}", post(take).fallback(only_post)).with_state(Arc::new(door))
@@ -75,7 +75,7 @@ async fn take_here(
     body: Body,
 ) -> Result<StatusCode, Problem> {
     let token = headers.get(TOKEN).and_then(|token| token.to_str().ok()).unwrap_or_default();
-    let became = inlets.post(&id, token, request::body_up_to(body, BODY_MAX).await?).await;
+    let became = inlets.post(&id, token, request::body_up_to(body, UPLOAD_MAX).await?).await;
     Ok(STATUSES.iter().find(|(it, _)| *it == became).map_or(StatusCode::SERVICE_UNAVAILABLE, |(_, status)| *status))
 }
 
@@ -98,10 +98,12 @@ async fn take(
         ));
     }
     door.wait_for(&id).await?;
-    if body.size_hint().upper().is_none_or(|length| length > UNCHECKED_MAX) {
-        deliver(&door, &id, token, Bytes::new()).await?;
+    if body.size_hint().upper().is_some_and(|length| length <= UNCHECKED_MAX) {
+        return deliver(&door, &id, token, request::body(body).await?).await;
     }
-    deliver(&door, &id, token, request::body_up_to(body, BODY_MAX).await?).await
+    deliver(&door, &id, token, Bytes::new()).await?;
+    let (body, _room) = door.uploads.read(&id, body).await?;
+    deliver(&door, &id, token, body).await
 }
 
 fn wrong_token() -> Problem {
@@ -109,7 +111,6 @@ fn wrong_token() -> Problem {
 }
 
 async fn deliver(door: &Door, id: &FlowId, token: &str, body: Bytes) -> Result<StatusCode, Problem> {
-    let later = |code, detail: &str| Problem::new(StatusCode::SERVICE_UNAVAILABLE, code, detail).retry_after(1);
     let until = Instant::now() + HOLDER_WITHIN;
     loop {
         let became = match door.holder(id)? {
@@ -121,11 +122,13 @@ async fn deliver(door: &Door, id: &FlowId, token: &str, body: Bytes) -> Result<S
         match became {
             Ingested::Stored => return Ok(StatusCode::NO_CONTENT),
             Ingested::NotHere if Instant::now() < until => sleep(LOOK_EVERY).await,
-            Ingested::NotHere => return Err(later("no_home", "the flow does not run now")),
+            Ingested::NotHere => return Err(Problem::not_now("no_home", "the flow does not run now")),
             Ingested::WrongToken => return Err(wrong_token()),
-            Ingested::Busy => return Err(later("busy", "too many bodies wait for this flow")),
+            Ingested::Busy => return Err(Problem::not_now("busy", "too many bodies wait for this flow")),
             Ingested::Unknown => {
-                return Err(later("outcome_unknown", "the flow was interrupted; send it again").changed(PERHAPS));
+                return Err(
+                    Problem::not_now("outcome_unknown", "the flow was interrupted; send it again").changed(PERHAPS)
+                );
             }
         }
     }

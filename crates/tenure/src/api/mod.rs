@@ -16,6 +16,7 @@ mod guard;
 mod health;
 mod idempotency;
 mod ingest;
+mod uploads;
 mod lifecycle;
 mod listener;
 mod locate;
@@ -111,7 +112,7 @@ async fn answer(State(behind): State<Arc<OnceLock<Router>>>, request: Request) -
         None if request.uri().path() == "/healthz" => health::alive().await.into_response(),
         None => {
             let detail = "this node is not in a cluster yet; its log says whom it waits for";
-            Problem::new(StatusCode::SERVICE_UNAVAILABLE, "not_ready", detail).retry_after(1).into_response()
+            Problem::not_now("not_ready", detail).into_response()
         }
     }
 }

@@ -1,0 +1,96 @@
+//! The memory that large bodies take at one port.
+
+use std::{
+    collections::HashMap,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
+
+use axum::body::{Body, Bytes, HttpBody as _};
+use tenure_core::id::FlowId;
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    time::timeout,
+};
+
+use super::{problem::Problem, request};
+
+/// Three times the largest batch of an `http` sink.
+pub(super) const UPLOAD_MAX: usize = 16 * 1024 * 1024;
+/// So many of the largest fit, and so many of them may be one flow's.
+const IN_ALL: usize = 16;
+const OF_ONE_FLOW: usize = 2;
+const ROOM_WITHIN: Duration = Duration::from_secs(5);
+/// A sender that hangs gives its room back.
+const SENT_WITHIN: Duration = Duration::from_secs(60);
+
+/// A permit is a byte.
+pub(super) struct Uploads {
+    all: Arc<Semaphore>,
+    shares: Mutex<HashMap<FlowId, Arc<Semaphore>>>,
+}
+
+/// Of a flow's share, and of all. It is free again when this is dropped.
+type Room = [OwnedSemaphorePermit; 2];
+
+impl Uploads {
+    pub(super) fn new() -> Uploads {
+        Uploads { all: Arc::new(Semaphore::new(IN_ALL * UPLOAD_MAX)), shares: Mutex::default() }
+    }
+
+    /// Reads a body once there is room for all that it may be.
+    pub(super) async fn read(&self, flow: &FlowId, body: Body) -> Result<(Bytes, Room), Problem> {
+        let most = body.size_hint().upper().unwrap_or(UPLOAD_MAX as u64);
+        if most > UPLOAD_MAX as u64 {
+            return Err(Problem::too_large(UPLOAD_MAX));
+        }
+        let Ok(Some(mut room)) = timeout(ROOM_WITHIN, self.room(flow, most as u32)).await else {
+            return Err(Problem::not_now("busy", "too many large bodies are on their way; send it again"));
+        };
+        let too_slow =
+            |_| Problem::not_now("body_broken", "the body did not arrive within a minute; send smaller ones");
+        let bytes = timeout(SENT_WITHIN, request::body_up_to(body, UPLOAD_MAX)).await.map_err(too_slow)??;
+        room.iter_mut().for_each(|permit| drop(permit.split(permit.num_permits().saturating_sub(bytes.len()))));
+        Ok((bytes, room))
+    }
+
+    async fn room(&self, flow: &FlowId, bytes: u32) -> Option<Room> {
+        let own = self.share(flow).acquire_many_owned(bytes).await.ok()?;
+        Some([own, Arc::clone(&self.all).acquire_many_owned(bytes).await.ok()?])
+    }
+
+    fn share(&self, flow: &FlowId) -> Arc<Semaphore> {
+        let mut shares = self.shares.lock().unwrap_or_else(PoisonError::into_inner);
+        shares.retain(|_, share| Arc::strong_count(share) > 1);
+        Arc::clone(shares.entry(flow.clone()).or_insert_with(|| Arc::new(Semaphore::new(OF_ONE_FLOW * UPLOAD_MAX))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::{future::join_all, stream};
+
+    use super::*;
+
+    fn flow(n: usize) -> FlowId {
+        FlowId::new(&format!("f{n}")).unwrap()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn senders_that_hang_fill_the_room_only_if_they_are_of_many_flows_and_only_for_a_minute() {
+        let uploads = Uploads::new();
+        let send = async |n, body| uploads.read(&flow(n), body).await.map(drop).map_err(|problem| problem.code.clone());
+        for (flows, answer) in [(IN_ALL, Err("busy".to_owned())), (1, Ok(()))] {
+            let hangs = |n| send(n % flows, Body::from_stream(stream::pending::<std::io::Result<Bytes>>()));
+            let (hung, other) = tokio::join!(join_all((0..IN_ALL).map(hangs)), send(99, "row".into()));
+            assert_eq!((&hung[0], other), (&Err("body_broken".to_owned()), answer), "{flows} flows");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_body_keeps_only_the_room_that_it_needs_and_one_that_is_too_large_asks_for_none() {
+        let (uploads, body) = (Uploads::new(), Body::from_stream(stream::iter([std::io::Result::Ok("row")])));
+        assert_eq!(uploads.read(&flow(0), body).await.unwrap().1.map(|permit| permit.num_permits()), [3, 3]);
+        assert_eq!(uploads.read(&flow(0), vec![0; 3 * UPLOAD_MAX].into()).await.unwrap_err().status, 413);
+    }
+}
