@@ -2,6 +2,7 @@
 
 #[path = "../tests/cluster/mod.rs"]
 mod cluster;
+#[allow(dead_code, reason = "the tests use the rest")]
 #[path = "../tests/directors/federation.rs"]
 mod federation;
 

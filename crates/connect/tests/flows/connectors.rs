@@ -202,3 +202,27 @@ async fn closing_asks_for_the_fence_alone() {
     connectors.close(grant(RideThrough, 1), flow("x:1", "{}")).await.unwrap();
     assert_eq!(log.take(), [format!("fence {}", Token::first(1, 1))]);
 }
+
+#[tokio::test]
+async fn a_finite_websocket_is_complete_only_if_it_closes_after_its_login() {
+    use futures_util::SinkExt as _;
+    use tokio_tungstenite::tungstenite::protocol::{CloseFrame, frame::coding::CloseCode};
+
+    let (listener, address) = listen().await;
+    let flow = spec(&format!(
+        r#"{{"id": "f", "codec": {{"ndjson": {{}}}}, "sink": {{"stdout": {{}}}}, "source": {{"finite": true,
+             "websocket": {{"url": "ws://{address}", "hello": [{{"expect": {{"at": "/in", "is": true}}}}]}}}}}}"#
+    ));
+    let closes_after = async |login: Option<&str>| {
+        let attempt = start(flow.clone());
+        let mut socket = tokio_tungstenite::accept_async(listener.accept().await.unwrap().0).await.unwrap();
+        if let Some(login) = login {
+            socket.send(login.into()).await.unwrap();
+        }
+        socket.close(Some(CloseFrame { code: CloseCode::Normal, reason: "".into() })).await.unwrap();
+        attempt.task.await.unwrap()
+    };
+    let early = closes_after(None).await;
+    assert!(matches!(&early, Exit::Failed(reason) if reason.code == Code::SourceClosed), "{early:?}");
+    assert_eq!(closes_after(Some(r#"{"in": true}"#)).await, Exit::Finished);
+}

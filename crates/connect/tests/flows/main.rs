@@ -4,6 +4,7 @@ mod connectors;
 mod conversation;
 mod model;
 mod pipeline;
+mod push;
 mod sources;
 mod stage;
 #[path = "../support/mod.rs"]

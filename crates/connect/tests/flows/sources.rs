@@ -182,6 +182,25 @@ async fn tls_trusts_the_authorities_that_the_flow_names() {
 }
 
 #[tokio::test]
+async fn a_feed_over_https_is_read_and_is_not_followed_to_http() {
+    let (authority, (listener, address)) = (Authority::for_server("127.0.0.1"), listen().await);
+    let http = format!(r#"{{"http": {{"url": "https://{address}/", "tls_ca": {:?}}}}}"#, authority.file());
+    let ask = async |head: &str| {
+        let server = async {
+            let mut stream = authority.acceptor.accept(listener.accept().await.unwrap().0).await.unwrap();
+            assert_eq!(line(&mut stream).await, "GET / HTTP/1.1\r\n");
+            stream.write_all(format!("HTTP/1.1 {head}\r\nContent-Length: 7\r\n\r\nsecret\n").as_bytes()).await.unwrap();
+            stream.shutdown().await.unwrap();
+        };
+        let sources = sources();
+        tokio::join!(open(&sources, &http, None), server).0
+    };
+    assert_eq!(drain(&mut *ask("200 OK").await.unwrap()).await.0, b"secret\n|");
+    let reason = ask(&format!("302 Found\r\nLocation: http://{address}/")).await.err().unwrap();
+    assert!(reason.detail.contains("from https to http"), "{reason}");
+}
+
+#[tokio::test]
 async fn tls_refuses_a_server_that_it_cannot_trust() {
     let (trusted, other) = (Authority::for_server("127.0.0.1"), Authority::for_server("elsewhere.example"));
     let missing = PathBuf::from("no-such-file.pem");

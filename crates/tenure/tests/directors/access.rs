@@ -11,8 +11,8 @@ use crate::{
 
 const SECRET: &str = "0123456789abcdef0123456789abcdef";
 
-#[tokio::test(flavor = "multi_thread")]
-async fn tokens_advertise_one_service_with_its_paths_and_do_nothing_else() {
+/// Two that are not started yet, and their URLs.
+fn protected() -> (Federation, Vec<String>) {
     let mut all = Federation::planned(2);
     let secure = Vec::from_iter(all.urls.iter().map(|url| url.replace("http:", "https:")));
     for n in 0..2 {
@@ -22,8 +22,17 @@ async fn tokens_advertise_one_service_with_its_paths_and_do_nothing_else() {
         all.set(n, "TENURE_SECRET", SECRET);
         all.set(n, "TENURE_DIRECTORS", &secure[0]);
     }
+    (all, secure)
+}
+
+fn tenure(line: &str) -> String {
+    output(Command::new(TENURE).args(line.split(' ')).env("TENURE_SECRET", SECRET))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tokens_advertise_one_service_with_its_paths_and_do_nothing_else() {
+    let (mut all, secure) = protected();
     all.restart_all().await;
-    let tenure = |line: &str| output(Command::new(TENURE).args(line.split(' ')).env("TENURE_SECRET", SECRET));
     let authority = all.dir.path().join("ca.pem");
     std::fs::write(&authority, tenure("token --ca")).unwrap();
     let call = |token: &str, method: &str, path: &str, body: &Value| {
@@ -66,4 +75,25 @@ async fn tokens_advertise_one_service_with_its_paths_and_do_nothing_else() {
     assert_eq!(call("", "POST", "/data/eu/fr/a", &flows), "307");
     let list = format!("director ads --directors {}", secure[1]);
     until("the other one knows", PATIENCE, async || tenure(&list).contains("/data/eu/fr")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clients_are_shown_the_operators_certificate_while_nodes_go_by_the_secret() {
+    let (mut all, secure) = protected();
+    let own = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+    for (variable, pem) in [("TENURE_TLS_CERT", own.cert.pem()), ("TENURE_TLS_KEY", own.signing_key.serialize_pem())] {
+        let file = all.dir.path().join(variable);
+        std::fs::write(&file, pem).unwrap();
+        (0..2).for_each(|n| all.set(n, variable, file.display()));
+    }
+    all.restart_all().await;
+    let node =
+        all.fleet.plan(&["--directors", &secure[0]], &[("TENURE_SECRET".to_owned(), SECRET.to_owned())]).unwrap();
+    all.fleet.plan_mut(node).join.clear();
+    all.fleet.start(node).unwrap();
+    let mut curl = Command::new("curl");
+    curl.args(["-fsS", "--noproxy", "*", "--oauth2-bearer", tenure("token ci --read-only").trim(), "--cacert"]);
+    curl.arg(all.dir.path().join("TENURE_TLS_CERT")).arg(format!("{}/v1/ads", secure[1]));
+    let api = all.fleet.plan_of(node).api.to_string();
+    until("the other one knows the node", PATIENCE, || std::future::ready(output(&mut curl).contains(&api))).await;
 }

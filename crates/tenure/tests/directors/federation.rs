@@ -1,8 +1,5 @@
 //! Directors as real processes, and those who call them.
 
-// The tests and the benchmark each use their part of this.
-#![allow(dead_code)]
-
 use std::{
     path::Path,
     process::Command,

@@ -40,6 +40,8 @@ async fn flows_are_found_without_a_quorum_and_without_any_server() {
     }
     figure(format!("two of three killed: 307 to the third; for theirs {}", all.ask(1, &locate(0)).await));
 
+    bed.fleet.freeze(2).unwrap();
+    assert!(get(home(3)).await.starts_with("200"), "the worker does not wait for a server that hangs");
     bed.kill(2);
     all.all_say(&locate(2), "last heard").await;
     assert!(all.ask(1, &locate(3)).await.starts_with(&format!("307 {}", home(3))));

@@ -2,6 +2,11 @@
 
 use serde_json::json;
 use tenure_fleet::feeds::FeedPlan;
+use tokio::{
+    io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
+    net::TcpListener,
+    time::timeout,
+};
 
 use crate::{
     cluster::{PATIENCE, until},
@@ -71,4 +76,20 @@ async fn a_post_is_answered_when_its_records_are_stored_by_whichever_node() {
     api.tell("in", "terminate").await.unwrap();
     assert_eq!(post("in", "right", &[4]).await, 410);
     assert_eq!(plane.http.get(format!("{}/v1/flows", plane.urls[0].1)).send().await.unwrap().status(), 404);
+}
+
+#[tokio::test]
+async fn a_batch_is_sent_again_if_its_200_breaks_off() {
+    let (mut bed, _plane) = data_plane(&["all"], &FeedPlan::new(1), false).await;
+    let (receiver, mut flow) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), bed.document(0));
+    flow["sink"] = json!({ "http": { "url": format!("http://{}", receiver.local_addr().unwrap()) } });
+    bed.api().put(&flow).await.unwrap();
+    let first_record = async || {
+        let mut lines = BufReader::new(timeout(PATIENCE, receiver.accept()).await.unwrap().unwrap().0).lines();
+        while !lines.next_line().await.unwrap().unwrap().is_empty() {}
+        let record = lines.next_line().await.unwrap().unwrap();
+        lines.get_mut().write_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n").await.unwrap();
+        record
+    };
+    assert_eq!(first_record().await, first_record().await);
 }
