@@ -15,7 +15,7 @@ const BUSY: u64 = 700;
 const GAP: u64 = 200;
 /// A flow is one task, so a quarter of a processor is worth a trade on the largest node.
 const STEP: u64 = 250;
-/// For each busy node so many others are asked, and so many trades are tried on the planner.
+/// For each busy node so many others are asked, and so many trades with each are tried on the planner.
 const ASKED: usize = 8;
 const TRIES: usize = 16;
 /// The coordinator does nothing else meanwhile, so a round has the planner look at so many flows in all.
@@ -30,9 +30,9 @@ pub fn relieve(input: &PlacementInput, measured: &Measured, policy: &Policy) -> 
         let helpers = traders.iter().take_while(|helper| helper.busy() + GAP <= busy.busy()).enumerate();
         let helpers =
             helpers.filter(|(_, helper)| helper.flows.iter().any(|it| may_run(input, it.flow, busy.node))).take(ASKED);
-        let trades = helpers.flat_map(|(at, helper)| busy.trades(helper, input).map(move |flows| (at, flows)));
-        let found =
-            trades.take(TRIES).zip(&mut plans).find(|((_, flows), _)| leaves_nothing_to_do(&mut after, *flows, policy));
+        let trades =
+            helpers.flat_map(|(at, helper)| busy.trades(helper, input).take(TRIES).map(move |flows| (at, flows)));
+        let found = trades.zip(&mut plans).find(|((_, flows), _)| leaves_nothing_to_do(&mut after, *flows, policy));
         let Some(((at, [gives, takes]), _)) = found else { continue };
         let (busy, helper) = (&input.nodes[busy.node], &input.nodes[traders.remove(at).node]);
         moves.extend([(gives, busy, helper), (takes, helper, busy)].map(|(flow, from, to)| Move {

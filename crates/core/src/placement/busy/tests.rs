@@ -146,6 +146,18 @@ fn many_loud_flows_go_one_by_one_and_a_newcomer_is_neither_traded_nor_blamed_on_
     assert_eq!(said(&input, &measured), [""; 0]);
 }
 
+#[test]
+fn a_helper_whose_trades_are_all_refused_does_not_hide_the_next() {
+    let (mut input, measured) = world(&[&[45; 20], &[1; 20], &[2; 20]]);
+    input.spreads = 20;
+    // Each loud flow has a sibling on n1 that must stay there.
+    for n in 1..20 {
+        (input.flows[n].spread, input.flows[20 + n].spread) = (Some(n as u32), Some(n as u32));
+        input.flows[20 + n].location = Location::On { node: 1, asked: true };
+    }
+    assert_eq!(said(&input, &measured), ["f019: n0 -> n2 (trade, n0 was busy)", "f040: n2 -> n0 (trade, n0 was busy)"]);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(300) })]
 
