@@ -229,6 +229,9 @@ impl<P: Payload> Committer<P> {
                 Answer::Refused(refusal) if refusal.fault == Fault::Row => {
                     hunt.refused(&refusal.error, refusal.row.map(|(_, row)| row))
                 }
+                Answer::Fenced(rows) if rows.iter().any(|(flow, _)| *flow == entry.what.flow) => {
+                    return self.fenced(round, vec![entry], rows.clone(), out);
+                }
                 other => {
                     hunt.undecided();
                     return self.refused(round, vec![entry], other.clone(), out);

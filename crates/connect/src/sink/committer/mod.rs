@@ -112,7 +112,7 @@ pub enum Work<P> {
         /// What it must not outlive; the writer answers [`Answer::Again`] if it gave up before.
         until: Deadlines,
     },
-    /// Try these rows of one flow and roll back, whatever happens. No fence row is touched.
+    /// Try these rows of one flow and roll back, whatever happens. A writer may look at the fence first.
     Probe(Member<P>),
     /// Read fence rows.
     Look(Vec<FlowId>),

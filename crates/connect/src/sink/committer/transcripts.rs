@@ -210,6 +210,15 @@ fn a_fenced_flow_is_dropped_out_and_the_others_go_again() {
 }
 
 #[test]
+fn a_flow_that_is_fenced_while_its_bad_row_is_looked_for_tries_no_more() {
+    let mut s = Scene::new(1);
+    s.submit("a", 4);
+    assert_eq!(s.refused(1), ["writer 0: 2 tries a[0..2]"]);
+    let fenced = Answer::Fenced(vec![(flow("a"), Some(stored(Token::first(1, 9), 8, Nonce(1))))]);
+    assert_eq!(s.answer(2, fenced), ["a: fenced by 1.9.0"]);
+}
+
+#[test]
 fn a_clone_with_the_same_token_and_a_stale_sequence_is_fenced() {
     let mut s = Scene::new(1);
     s.submit("a", 1);

@@ -74,9 +74,10 @@ impl Writer<'_> {
             Work::Probe(member) => {
                 // It is rolled back, but what it locks has to lie behind the fence, too.
                 let members = [member];
-                self.begin(&members, Nonce(0))
-                    .await
-                    .map_err(|error| self.meaning(&error, Some(&members[0].what.target)))?;
+                let has_moved = self.begin(&members, Nonce(0)).await;
+                if !has_moved.map_err(|error| self.meaning(&error, Some(&members[0].what.target)))? {
+                    return self.fenced(&members).await;
+                }
                 self.insert(&members).await?;
             }
         }
