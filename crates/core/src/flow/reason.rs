@@ -91,7 +91,7 @@ codes! {
             "Ask the upstream's operator, or raise `freshness` if such a silence is usual."
         BadRecords "bad_records" "Bad records are set aside"
             "Records were set aside in the last minute; the flow goes on."
-            "Read them, with their errors, in the sink's table `tenure_rejected`."
+            "Read them, with their errors, in the sink's table `tenure_rejected`. Only databases keep them."
         Paced "paced" "Waits for its turn"
             "It waits for its turn: starts per second, an upstream's connections, or a node's open files are limited."
             "Wait; the reason says which limit it is."

@@ -221,7 +221,7 @@ impl Reporter {
         let reason = match stage {
             Word::Running => {
                 let trouble = vitals.as_ref().and_then(Vitals::trouble);
-                trouble.or_else(|| self.bad_records(now, &flow)).or_else(|| vitals?.notice())
+                trouble.or_else(|| self.bad_records(now, &flow, local)).or_else(|| vitals?.notice())
             }
             Word::Starting if matches!(local.stage, Stage::Queued) => Some(waits_because(machine, local)),
             Word::Starting => hurdle(local, gauge.as_deref(), pipelines).or_else(|| local.reason.clone()),
@@ -241,8 +241,12 @@ impl Reporter {
         })
     }
 
-    fn bad_records(&self, now: Moment, flow: &FlowId) -> Option<Reason> {
+    fn bad_records(&self, now: Moment, flow: &FlowId, local: &Local) -> Option<Reason> {
         let aside = self.aside.get(flow).filter(|aside| now.since(aside.last) < ASIDE_SHOWN)?;
+        if matches!(&local.stage, Stage::Running { order, .. } if order.flow.document.sink.table().is_none()) {
+            let detail = format!("{} bad records were left out; this sink has no place to keep them", aside.count);
+            return Some(Reason::new(Code::BadRecords, detail));
+        }
         let kept = match aside.count {
             count if count > ASIDE_KEPT as u64 => {
                 format!("{count} records were set aside; the newest {ASIDE_KEPT} are kept")
