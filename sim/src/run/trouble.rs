@@ -33,8 +33,9 @@ const HANGS_FOR: Duration = Duration::from_millis(500);
 const STOPS_ONE_IN: usize = 20;
 /// So many flows of a node are stopped around the end of its session.
 const STOPS_AROUND: u32 = 10;
-/// So often people stop them anew after the restore, so long apart: nobody answers at first.
-const STOPS_ANEW: u32 = 8;
+/// So often people stop them anew after the restore, so long apart. The first stop comes at once, and so to servers
+/// whose watches have not told them of the restore yet.
+const STOPS_ANEW: u32 = 9;
 const STOPS_ANEW_EVERY: Duration = Duration::from_secs(1);
 /// So long apart they stop those of a node that is cut off.
 const STOPS_EVERY: Duration = Duration::from_millis(250);
@@ -211,7 +212,7 @@ impl Stage {
         });
         let restored = STOPPED_FOR + after + silence;
         self.at(restored, |this| this.around.depot.restore());
-        for time in 1..=STOPS_ANEW {
+        for time in 0..STOPS_ANEW {
             self.at(restored + STOPS_ANEW_EVERY * time, stop);
         }
         self.at(restored + timing.ttl * 2, resume);
