@@ -103,7 +103,7 @@ impl Provider {
             Ok(credentials)
         };
         let search = search.boxed().shared();
-        // It goes on when whoever waits for it gives up, else short waits would never find anything.
+        // It goes on when its caller gives up, else short waits would never find anything.
         tokio::spawn(search.clone());
         known.search = Some((now, search.clone()));
         search

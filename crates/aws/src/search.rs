@@ -88,7 +88,7 @@ struct Issued {
 }
 
 impl Issued {
-    /// Whoever reads the error must not read the keys in it, as the parser's own words might have it.
+    /// A reader of the error must not read the keys in it, as the parser's own words might have it.
     fn read(text: &str) -> Result<Found, String> {
         let issued: Issued = serde_json::from_str(text).map_err(|_| "its answer has no credentials in it")?;
         let until = date(&issued.expiration)?;
@@ -104,7 +104,7 @@ fn date(text: &str) -> Result<SystemTime, String> {
     Ok(date.to_system_time())
 }
 
-/// A question to an address that gives credentials out. No error has its path: whoever knows a container's has its role.
+/// A question to an address that gives credentials out. No error has its path: a process that knows a container's has its role.
 async fn ask(request: RequestBuilder, patience: Duration) -> Result<(StatusCode, String), String> {
     let answer = request.timeout(patience).send().await.map_err(|error| innermost(&error))?;
     let status = answer.status();

@@ -74,7 +74,7 @@ impl Judge {
         now: UnixTime,
     ) -> Result<(), CertificateError> {
         let certificate = read(presented).ok_or(CertificateError::BadEncoding)?.tbs_certificate;
-        // Whoever shows the very certificate that is trusted, and has its key, needs no issuer.
+        // A server that shows the very certificate that is trusted, and has its key, needs no issuer.
         if !self.known.contains(presented) && !self.issued_first_version(presented, now) {
             if certificate.version == Version::V1 && between.is_empty() {
                 return Err(CertificateError::UnknownIssuer);
@@ -237,7 +237,7 @@ fn is_authority(certificate: &TbsCertificate) -> Option<bool> {
 }
 
 /// A server's certificate among the known ones vouches for itself only. Those of version 1 cannot say what they
-/// are: whoever signed itself is an authority.
+/// are: a certificate that signed itself is an authority.
 fn may_issue(certificate: &Certificate) -> bool {
     let certificate = &certificate.tbs_certificate;
     let is_root = certificate.version == Version::V1 && certificate.issuer == certificate.subject;

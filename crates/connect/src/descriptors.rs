@@ -37,7 +37,7 @@ static INHERITED: OnceLock<Rlimit> = OnceLock::new();
 pub fn raise_limit() {
     let limit = getrlimit(Resource::Nofile);
     INHERITED.get_or_init(|| limit);
-    // Where it is not allowed, the limit stays, and whoever reaches it says so.
+    // Where it is not allowed, the limit stays, and the call that reaches it says so.
     let _best_effort = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
 }
 

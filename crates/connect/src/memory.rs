@@ -40,7 +40,7 @@ impl MemoryBudget {
         self.held.load(Ordering::Relaxed)
     }
 
-    /// True if nobody should take more in who has something already. Whoever has nothing may: so every flow
+    /// True if nobody should take more in who has something already. A flow that has nothing may: so every flow
     /// goes on, a little at a time.
     pub fn is_short(&self) -> bool {
         self.held() >= self.most

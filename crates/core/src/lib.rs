@@ -1,5 +1,5 @@
 //! The thinking of Tenure. Nothing here waits, asks the time, opens a socket or rolls dice of its
-//! own: time and dice are arguments, effects are values, and whoever drives a machine performs them.
+//! own: time and dice are arguments, effects are values, and the shell that drives a machine performs them.
 //!
 //! Read in this order:
 //!

@@ -132,7 +132,7 @@ impl<'p> Records<'p> {
         self.documents().any(stops_on_lease_loss)
     }
 
-    /// True if each sink that a holder may be writing to refuses whoever comes after the fence was
+    /// True if each sink that a holder may be writing to refuses a write that comes after the fence was
     /// raised: then its session need not be over before somebody else has the flow.
     pub fn can_be_fenced(&self) -> bool {
         self.documents().all(has_fence)

@@ -73,7 +73,7 @@ impl AppDoor {
                 return Ok(());
             }
         };
-        // Whoever does not listen any more need not know.
+        // A receiver that does not listen any more need not know.
         drop(self.0.send(Incoming::Closed { line }).await);
         ended
     }

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 /// What was heard longer ago does not count.
 pub(crate) const FRESH: Duration = Duration::from_secs(1);
-/// Whoever is silent for so long is gone, and is backed no more.
+/// A server that is silent for so long is gone, and is backed no more.
 const GONE: Duration = Duration::from_secs(60);
 
 /// What a server without a cluster says of itself.
@@ -84,7 +84,7 @@ impl Forming {
         }
         let lowest = in_sight.first().copied();
         if lowest == Some(self.me) && self.backs != lowest {
-            // Whoever backed this server before it did so itself may have changed its mind since.
+            // A peer that backed this server before it did so itself may have changed its mind since.
             self.heard.clear();
         }
         self.backs = lowest;

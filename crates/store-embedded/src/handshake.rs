@@ -87,7 +87,7 @@ pub(crate) struct Welcome {
 pub(crate) struct Dialer {
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) deadline: Duration,
-    /// Connections live here, whoever asks for them: a caller's own runtime may be busy, or end.
+    /// Connections live here, whichever task asks for them: a caller's own runtime may be busy, or end.
     pub(crate) runtime: Handle,
     complaints: Complaints,
 }

@@ -111,7 +111,7 @@ async fn answer(listener: &mut dyn Listener, forming: &Arc<Mutex<Forming>>) -> I
     }
 }
 
-/// Whoever wants a cluster hears that there is none; whoever looks for one, too, reads on.
+/// A caller that wants a cluster hears that there is none; a caller that looks for one, too, reads on.
 async fn show(mut stream: Box<dyn Stream>, card: Card) -> io::Result<()> {
     let _hello: Hello = frame::receive(&mut stream, HELLO_MAX).await?;
     let refused = Some("it has no cluster yet".to_owned());

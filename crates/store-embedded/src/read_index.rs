@@ -46,7 +46,7 @@ impl Proofs {
 
 async fn prove(raft: Raft, mut waiting: mpsc::Receiver<oneshot::Sender<Proof>>, deadline: Duration) {
     while let Some(first) = waiting.recv().await {
-        // Whoever asks from here on waits for the next round: this one may have begun before.
+        // A read that asks from here on waits for the next round: this one may have begun before.
         let mut askers = vec![first];
         while let Ok(more) = waiting.try_recv() {
             askers.push(more);

@@ -123,7 +123,7 @@ fn begun_anew(mut state: StoreState, recovery: &ForcedRecovery) -> Result<StoreS
     Ok(state)
 }
 
-/// Why whoever is there does not talk to this server, for a reason that a person can mend.
+/// Why the peer does not talk to this server, for a reason that a person can mend.
 async fn stranger(config: &EngineConfig, addr: &str) -> Option<io::Error> {
     let dialer = Dialer::new(Arc::clone(&config.transport), config.timing.connect);
     let dialled = dialer.dial(addr, &Cluster::default(), Channel::Store).await;

@@ -267,7 +267,7 @@ impl<A: DeserializeOwned + Body> Table<A> {
             return;
         }
         if let Some(Due { reply, pieces }) = due.remove(&number) {
-            // Whoever asked may have given up.
+            // The caller may have given up.
             drop(reply.send(A::join(pieces, body)));
         }
     }

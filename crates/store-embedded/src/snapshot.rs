@@ -177,7 +177,7 @@ impl Snapshots {
         Ok((received.clone(), content))
     }
 
-    /// Whoever has the file open keeps it: there may be newer ones already, and then it goes at once.
+    /// A reader that has the file open keeps it: there may be newer ones already, and then it goes at once.
     fn name(&self, tmp: &Path, last: LogId) -> io::Result<PathBuf> {
         // Fixed width, so that the order of names is the order of snapshots.
         let path = self.dir.join(format!("snapshot-{:020}-{:020}", last.leader_id.term, last.index));

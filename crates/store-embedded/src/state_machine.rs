@@ -22,7 +22,7 @@ use crate::{
 
 type Snapshot = openraft::alias::SnapshotOf<Types, SnapshotFile>;
 
-/// How far this server has come. Sent to whoever waits for it.
+/// How far this server has come. Sent to each task that waits for it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Mark {
     /// The last applied entry.

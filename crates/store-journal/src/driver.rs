@@ -24,7 +24,7 @@ pub enum Space {
 pub struct JournalRow {
     /// Its number within its space.
     pub at: u64,
-    /// Drawn by whoever wrote it, so that two writers' rows are never taken for each other.
+    /// Drawn by its writer, so that two writers' rows are never taken for each other.
     pub tag: u64,
     /// Its content.
     pub body: Vec<u8>,

@@ -21,7 +21,7 @@ pub(crate) enum Entry {
     Piece { of: u64, bytes: Vec<u8> },
     /// All pieces are there, so many bytes: the commands happen here.
     Whole { of: u64, length: usize },
-    /// The database has forgotten what was acknowledged. Nobody is served until [`Entry::Resumed`]. Whoever knew what is
+    /// The database has forgotten what was acknowledged. Nobody is served until [`Entry::Resumed`]. A server that knew what is
     /// lost says with which clock, at least, nothing is given out twice.
     Lost { clock: u64 },
     /// What is left is made fit to go on from, with this clock.

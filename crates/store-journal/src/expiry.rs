@@ -1,6 +1,6 @@
 //! When leases are over, as one server measures it: by its own steady clock, which is an argument.
 //!
-//! A renewal gives a lease's row a new tag. Whoever has seen the same tag for the lease's whole time to live writes over the
+//! A renewal gives a lease's row a new tag. A server that has seen the same tag for the lease's whole time to live writes over the
 //! row that the lease is over, on the condition that it still has that tag. So a renewal that came before is never
 //! overlooked, and one that comes later finds the lease gone. Only then the end is proposed.
 
@@ -42,7 +42,7 @@ pub(crate) struct Said {
 /// What should be done about a lease.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Due {
-    /// It has no row: whoever opened it did not come to that.
+    /// It has no row: the server that opened it did not come to that.
     Row(LeaseId),
     /// Nobody has renewed it in time. It is over if its row still has this tag.
     Over(LeaseId, u64),

@@ -31,7 +31,7 @@ pub struct Journal {
 }
 
 impl Journal {
-    /// Opens the journal; whoever comes first founds the cluster. It runs on the current runtime.
+    /// Opens the journal; the first server founds the cluster. It runs on the current runtime.
     ///
     /// # Errors
     /// The database did not answer, or only a newer release can read what is there.

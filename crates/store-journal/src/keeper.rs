@@ -147,7 +147,7 @@ impl Keeper {
             };
             let mut batch = Batch::default();
             held = batch.fill(first, &mut self.asks);
-            // Whoever looks after the leases asks sooner, while nothing is wrong.
+            // The task that looks after the leases asks sooner, while nothing is wrong.
             look = Instant::now() + self.shared.settings.look * 3 / 2;
             if let Err(unreadable) = self.serve(batch).await {
                 return (self.shared.settings.hooks.unreadable)(unreadable);
@@ -172,7 +172,7 @@ impl Keeper {
             }
         }
         self.go_on_after_a_loss().await?;
-        // Not at once: those who wrote it are likely to write more. And while a loss is made good, whoever does that must not
+        // Not at once: those who wrote it are likely to write more. And while a loss is made good, the server that does that must not
         // find another entry after its own.
         let (is_suspended, look) = (self.shared.seen().replica.suspended.is_some(), self.shared.settings.look);
         if self.heavy.take_if(|since| !is_suspended && since.elapsed() >= look).is_some() {

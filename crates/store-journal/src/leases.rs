@@ -96,7 +96,7 @@ impl Journal {
                 return Err(Unavailable { why: format!("{lease} is renewed by several at once") });
             }
         }
-        // It may have been revoked; and whoever is told "alive" is told of all that was acknowledged before, too.
+        // It may have been revoked; and a holder that is told "alive" is told of all that was acknowledged before, too.
         Ok(self.is_alive(lease).await?.map_or(Renewal::Gone, |committed| Renewal::Alive { committed }))
     }
 

@@ -1,6 +1,6 @@
 //! How the cluster goes on when the database has forgotten acknowledged commits.
 //!
-//! Whoever knew one says so in the journal ([`Entry::Lost`]): from then on no server serves anybody. When no holder of a
+//! A server that knew one says so in the journal ([`Entry::Lost`]): from then on no server serves anybody. When no holder of a
 //! lease can count on a forgotten answer any more, one server makes what is left fit to go on from ([`Entry::Restored`] and
 //! the commits after it), and lets all serve again ([`Entry::Resumed`]). If it does not come to an end, another begins anew.
 

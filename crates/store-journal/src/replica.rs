@@ -9,7 +9,7 @@ use crate::entry::{Entry, decode};
 
 /// So many entries are known by their tags. A replica of the database may lag by fewer.
 const RECENT: usize = 1_000;
-/// After so many entries, whoever wrote pieces and not the rest does not come back.
+/// After so many entries, a server that wrote pieces and not the rest does not come back.
 const LEFT_OVER: u64 = 10_000;
 
 /// An entry's place in the log, and what tells it from any other that was ever there.
@@ -105,7 +105,7 @@ impl Replica {
         back.and_then(|back| self.recent.iter().rev().nth(back)) == Some(&mark.tag)
     }
 
-    /// Whether all that was given out by whoever asks for this least clock is behind this history.
+    /// Whether all that was given out by the server that asks for this least clock is behind this history.
     pub(crate) fn is_beyond(&self, clock: u64) -> bool {
         self.state.least_clock() > clock
     }

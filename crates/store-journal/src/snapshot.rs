@@ -14,7 +14,7 @@ use crate::{
     shared::{Shared, draw},
 };
 
-/// Saves a state that every server has at the same entry. Whoever is first does it for all. The log is kept from the former
+/// Saves a state that every server has at the same entry. The first server does it for all. The log is kept from the former
 /// snapshot on, for those who have just read that one.
 pub(crate) async fn save(shared: Arc<Shared>, mut replica: Replica) {
     // Readers of a snapshot begin with a list anyway.

@@ -46,7 +46,7 @@
 //! 9. A lease lives at least its time to live after the store *received* the last renewal that it
 //!    answered with `Alive` (or the grant). It may live longer: after an outage or a change of
 //!    leader it has its full time again. Nobody may count on its being shorter. No reader's clock
-//!    is asked, and no wall clock: whoever measures counts steady time, and only its own
+//!    is asked, and no wall clock: a server that measures counts steady time, and only its own
 //!    measurement entitles it to propose the expiry.
 //! 10. A renewal is answered only by who can prove to hold the leases' time at a moment after its
 //!     receipt. `Alive` carries a revision that was committed when the answer was made, not older

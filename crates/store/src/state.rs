@@ -466,7 +466,7 @@ mod tests {
         let (once, twice) = (put(&mut backup, "new", "1", None), put(&mut again, "new", "1", None));
         assert_ne!(once, twice, "two restores of one backup");
         assert_eq!((backup.ttl(before), backup.get("tied"), backup.get("kept").is_some()), (None, None, true));
-        assert!(backup.revision() > since.0, "whoever watched from {} hears a list", since.0.0);
+        assert!(backup.revision() > since.0, "a reader that watched from {} hears a list", since.0.0);
         assert_eq!(backup.changes_since(since.0, &Prefixes::all()), None);
         assert!(granted(&mut backup) > since.1);
         assert_ne!(backup.apply(Command::AllocateId), since.2);

@@ -12,7 +12,7 @@ pub struct Calendar {
 }
 
 impl Calendar {
-    /// The calendar of whoever calls that moment now.
+    /// The calendar of a clock that calls that moment now.
     pub fn new(now: Moment) -> Calendar {
         let unix_ms = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_millis() as u64);
         Calendar { now, unix_ms }

@@ -13,7 +13,7 @@ pub struct Changes {
     latest: u64,
     flows: HashMap<FlowId, u64>,
     gone: VecDeque<(u64, FlowId)>,
-    /// Whoever looked before this has to look at everything.
+    /// A reader that looked before this has to look at everything.
     forgotten: u64,
 }
 
@@ -27,7 +27,7 @@ pub struct Changed<'a> {
 }
 
 impl Changes {
-    /// The number of the latest change: whoever looks now has seen it.
+    /// The number of the latest change: a reader that looks now has seen it.
     pub fn latest(&self) -> u64 {
         self.latest
     }
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_looked_gets_what_changed_since_and_nothing_at_rest() {
+    fn a_reader_that_looked_gets_what_changed_since_and_nothing_at_rest() {
         let mut changes = Changes::default();
         ["a", "b"].iter().for_each(|name| changes.changed(&id(name)));
         let looked = changes.latest();
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_looked_too_long_ago_or_elsewhere_looks_at_everything() {
+    fn a_reader_that_looked_too_long_ago_or_elsewhere_looks_at_everything() {
         let mut changes = Changes::default();
         changes.changed(&id("a"));
         assert_eq!(since(&changes, 9), None, "a number of another server");

@@ -113,7 +113,7 @@ pub struct Config {
     pub trade_every: Duration,
     /// The data plane; servers only heed it.
     pub dps: DpsConfig,
-    /// What whoever runs the node should know, though it can run.
+    /// What the node's operator should know, though it can run.
     pub warnings: Vec<String>,
 }
 

@@ -1,4 +1,4 @@
-//! Who belongs to a cluster: whoever knows its secret. From it every node derives the same certificate authority, which
+//! Who belongs to a cluster: every node that knows its secret. From it every node derives the same certificate authority, which
 //! signs the certificates that the node makes itself at its start, and the key of the tokens with which people call
 //! the API. Nobody is asked, no certificate expires, and nothing is written down.
 

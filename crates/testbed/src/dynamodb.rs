@@ -43,7 +43,7 @@ impl DynamoDbLocal {
         let (tell, told) = mpsc::channel();
         let place = dir.path().to_owned();
         thread::spawn(move || {
-            // It listens on all interfaces. In a network of its own that is the loopback one; whoever may not make one
+            // It listens on all interfaces. In a network of its own that is the loopback one; a user that may not make one
             // lets it listen on this machine's.
             let is_alone = network::own_loopback().is_ok();
             let listener = is_alone.then_some(listener);
@@ -100,7 +100,7 @@ fn wait(dir: &Path, port: u16) {
     }
 }
 
-/// Whoever connects to the listener, which stays in the network where it was made, speaks to that port of this
+/// A client that connects to the listener, which stays in the network where it was made, speaks to that port of this
 /// thread's network. Ends when nobody listens there.
 fn carry(listener: &TcpListener, port: u16) {
     while let (Ok((outer, _)), Ok(inner)) = (listener.accept(), TcpStream::connect(("127.0.0.1", port))) {

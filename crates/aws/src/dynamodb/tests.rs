@@ -30,7 +30,7 @@ async fn a_call_is_signed_as_it_goes_over_the_wire() {
     assert_eq!((call.line.as_str(), &call.body[..]), ("POST /", &br#"{"TableName":"t"}"#[..]));
     assert_eq!(call.header("x-amz-target"), "DynamoDB_20120810.Query");
     assert_eq!(call.header("x-amz-security-token"), "TOKEN");
-    // Whoever checks it makes the signature anew from what arrived.
+    // The checker makes the signature anew from what arrived.
     let names = ["content-type", "host", "x-amz-target"];
     let headers = names.map(|name| (name, call.header(name)));
     let request = Request { method: "POST", path: "/", query: "", headers: &headers, body: &call.body };

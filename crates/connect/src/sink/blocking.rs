@@ -1,5 +1,5 @@
 //! Opening a sink reads files (secrets, certificates, links), which may be on a disk that does not
-//! answer. It happens on threads of its own, so that whoever waits for it blocks nobody else.
+//! answer. It happens on threads of its own, so that its caller blocks nobody else.
 
 use std::sync::Arc;
 

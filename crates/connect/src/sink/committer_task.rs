@@ -179,7 +179,7 @@ impl<P: Payload> Shell<P> {
             Effect::Do { batch, writer, work } => (self.writers[writer])(Order::Do(batch, work)),
             Effect::Cut { batch, writer } => (self.writers[writer])(Order::Cut(batch)),
             Effect::Reply(ticket, written) => {
-                // Whoever dropped its future does not want to know.
+                // A caller that dropped its future does not want to know.
                 if let Some(tell) = self.waiting.remove(&ticket) {
                     drop(tell.send(written));
                 }

@@ -110,7 +110,7 @@ pub trait FlowSink: Send + Sync {
     /// table or was found elsewhere in the records.
     fn claim(&self, grant: &Grant) -> BoxFuture<'static, Result<Claimed, ClaimError>>;
 
-    /// Raises the fence to the grant's token, for whoever runs nothing afterwards: the user's table
+    /// Raises the fence to the grant's token, for a node that runs nothing afterwards: the user's table
     /// is neither read nor made, so nothing about it can stand in the way. As idempotent as a claim.
     ///
     /// # Errors

@@ -65,7 +65,7 @@ pub(super) struct Script {
     /// What ends each message.
     ending: &'static str,
     ear: ReadAhead,
-    /// When whoever waits for the greeting gives up.
+    /// When the attempt that waits for the greeting gives up.
     until: Instant,
 }
 

@@ -1,4 +1,4 @@
-//! Records that are sent here. Whoever sends them is answered when they are durable.
+//! Records that are sent here. Their sender is answered when they are durable.
 
 use std::{
     collections::HashMap,

@@ -30,7 +30,7 @@ static DESK: Mutex<Option<Resolver>> = Mutex::new(None);
 
 #[derive(Default)]
 struct Resolver {
-    /// What is being looked up. Whoever asks for the same meanwhile gets the same answer.
+    /// What is being looked up. A flow that asks for the same meanwhile gets the same answer.
     asked: HashMap<String, Shared<BoxFuture<'static, Answer>>>,
     /// What came when everybody had given up.
     late: HashMap<String, (Instant, Vec<SocketAddr>)>,
@@ -103,7 +103,7 @@ fn look_up(place: &str, is_troubled: bool) -> Shared<BoxFuture<'static, Answer>>
         Ok(found) => found.map_err(|error| error.to_string().into()),
         Err(_) => Err("the look-up was given up".into()),
     };
-    // A task of its own: the one who asked first may be the first to give up. It is started by whoever waits and
+    // A task of its own: the one who asked first may be the first to give up. It is started by a flow that waits and
     // not here, where the list is locked: a runtime that ends drops a new task at once, and with it the question.
     async move { told(tokio::spawn(look_up).await) }.boxed().shared()
 }

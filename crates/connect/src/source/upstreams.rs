@@ -30,7 +30,7 @@ struct Upstream {
     address: Box<str>,
     start: Instant,
     pace: Mutex<Pace>,
-    /// Whoever holds it is next.
+    /// The flow that holds it is next.
     line: tokio::sync::Mutex<()>,
     waiting: AtomicUsize,
 }

@@ -11,7 +11,7 @@
 //!                                                               a commit said so
 //! ```
 //!
-//! It remembers nothing that matters: whoever wins next reads the same cluster state and writes the same
+//! It remembers nothing that matters: the next coordinator reads the same cluster state and writes the same
 //! plan. Every write is guarded by the office and by the facts it stands on, so a deposed
 //! coordinator is harmless at any point, and no new one has to wait.
 

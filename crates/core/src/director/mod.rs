@@ -27,7 +27,7 @@ use crate::{id::ServiceName, moment::Moment};
 
 /// What nobody has heard for so long is forgotten, by all at about the same time. So there are no tombstones.
 pub const FORGET_AFTER: Duration = Duration::from_secs(3600);
-/// Whoever has listened for so long has heard every service.
+/// A director that has listened for so long has heard every service.
 pub const SETTLE_AFTER: Duration = Duration::from_secs(15);
 /// A process that had no tick for so long has slept, and begins anew.
 const SLEPT: Duration = Duration::from_secs(10);
@@ -105,7 +105,7 @@ impl Director {
         due.map(|(url, after)| (url, Question { who: self.id, url: self.url.clone(), after })).collect()
     }
 
-    /// What is new for whoever asks. None if that is another director with this one's URL: the two would never meet.
+    /// What is new for the caller. None if that is another director with this one's URL: the two would never meet.
     pub fn page(&mut self, now: Moment, question: Question) -> Option<SyncPage> {
         let upto = Bookmark { of: self.id, ads: self.ads.number, downtimes: self.downtimes.version };
         let after = if question.who == self.id {

@@ -8,7 +8,7 @@ use crate::id::ServiceName;
 /// What is new?
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Question {
-    /// The id of whoever asks, by which it knows itself under any name.
+    /// The id of the caller, by which it knows itself under any name.
     pub who: u64,
     /// Where it is reached.
     pub url: BaseUrl,
@@ -30,7 +30,7 @@ pub struct Bookmark {
 /// The answer.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct SyncPage {
-    /// The own URL of whoever answers.
+    /// The own URL of the director that answers.
     pub url: BaseUrl,
     /// For the next question.
     pub upto: Bookmark,

@@ -15,7 +15,7 @@ pub(super) struct Trail {
     quiet: FencedBefore,
     /// What the latest pipeline ran by.
     ran: Option<Arc<InboxOrder>>,
-    /// A pipeline by that content has claimed the fence: whoever wrote there before is refused.
+    /// A pipeline by that content has claimed the fence: any holder that wrote there before is refused.
     claimed: bool,
     last: Last,
 }
@@ -69,7 +69,7 @@ impl Trail {
         matters.then_some(self.quiet)
     }
 
-    /// What of the flow's past is over for whoever acts by this order.
+    /// What of the flow's past is over for the holder that acts by this order.
     pub(super) fn before(&mut self, order: &Arc<InboxOrder>) -> FencedBefore {
         self.turn_to(order);
         self.quiet

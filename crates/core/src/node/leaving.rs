@@ -17,7 +17,7 @@ pub(super) enum Leaving {
     HandingOver {
         by: Moment,
     },
-    /// Nobody takes what is left: it is let go, for whoever comes.
+    /// Nobody takes what is left: it is let go, for a later node.
     LettingGo {
         by: Moment,
     },

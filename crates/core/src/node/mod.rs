@@ -1,6 +1,6 @@
 //! The node machine: one node's session and the flows in its hand.
 //!
-//! It takes the time and an [`Input`] and returns [`Effect`]s; whoever drives it performs them and
+//! It takes the time and an [`Input`] and returns [`Effect`]s; its shell performs them and
 //! answers. What a flow should be doing is *derived* each time from the inbox and the session's
 //! standing (`desired`), so that a lost hint costs time and never correctness; what it is doing is
 //! its [`Stage`].

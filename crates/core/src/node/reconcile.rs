@@ -237,7 +237,7 @@ impl NodeMachine {
         let Some(local) = self.flows.get_mut(flow) else { return };
         let Stage::Halting { token, order, by, .. } = &local.stage else { return };
         let (token, order, by) = (*token, Arc::clone(order), *by);
-        // A process that was frozen finds everything overdue; whoever ends at once has time to say so.
+        // A process that was frozen finds everything overdue; a pipeline that ends at once has time to say so.
         let suspected = *local.suspected.get_or_insert(now);
         let grace = STUCK_AFTER_STRICT - SUSPECT_AFTER;
         let given_up = by.after(STUCK_AFTER).max(suspected.after(grace));

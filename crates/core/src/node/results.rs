@@ -197,7 +197,7 @@ impl NodeMachine {
             // Another cluster has the sink: ours are refused there, which is what a stop is about.
             Closed::Higher(stored) if stored.lineage > token.lineage => local.fenced(token, at, false),
             // A greater epoch of our own is a newer owner's, of whom we are about to hear; or the store
-            // has gone back, and whoever had that epoch may write on until a still greater one is claimed.
+            // has gone back, and the holder that had that epoch may write on until a still greater one is claimed.
             Closed::Higher(_) if order.flow.force => local.fenced(token, at, true),
             Closed::Higher(stored) => {
                 local.reason = Some(fenced(stored, token));

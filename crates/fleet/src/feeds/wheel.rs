@@ -2,7 +2,7 @@
 //! of its own.
 
 /// Things wait in the slot of the tick at which they are due. What is due beyond the wheel's
-/// horizon comes out early, and is put back by whoever finds that it has nothing to do yet.
+/// horizon comes out early, and is put back by the caller that finds that it has nothing to do yet.
 #[derive(Debug)]
 pub(super) struct Wheel<T> {
     slots: Vec<Vec<T>>,

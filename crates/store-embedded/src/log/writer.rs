@@ -127,7 +127,7 @@ impl Pen {
         let must = stops || batch.iter().any(|write| !matches!(write, Write::Committed { .. }));
         let result = if must { self.commit(&batch) } else { Ok(()) };
         if stops {
-            // Closing the file comes before the answer: whoever stopped us may open it again.
+            // Closing the file comes before the answer: the caller that stopped us may open it again.
             self.disk = None;
             self.dir = None;
         }
@@ -169,7 +169,7 @@ impl Write {
         }
     }
 
-    /// Tells whoever waits. A waiter that is gone needs no answer.
+    /// Tells the waiters. A waiter that is gone needs no answer.
     fn finish(self, result: &Result<(), String>) {
         let result = result.clone().map_err(io::Error::other);
         match self {

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 /// The table's usual name.
 pub const TABLE: &str = "tenure";
 
-/// How to make the table by hand, in that region or in the usual one of whoever does, and the rights that servers need
+/// How to make the table by hand, in that region or in the usual one of the user, and the rights that servers need
 /// then.
 pub fn schema(table: &str, region: Option<&str>) -> String {
     let region = region.map_or(String::new(), |region| format!(" --region {region}"));

@@ -39,7 +39,7 @@ pub type LoggedIn = (Client, AbortHandle);
 /// Logs in to the server that takes writes, within a bounded time. The error says for people why nobody can.
 pub type Login = Arc<dyn Fn() -> BoxFuture<'static, Result<LoggedIn, String>> + Send + Sync>;
 
-/// A login under way, or what became of it. It goes on if whoever needed it first gives up: the host that is asked last may
+/// A login under way, or what became of it. It goes on if the call that needed it first gives up: the host that is asked last may
 /// be the one that answers.
 type Opening = Shared<BoxFuture<'static, Result<Arc<Open>, String>>>;
 
@@ -136,7 +136,7 @@ impl Open {
         self.client.batch_execute(statements).await
     }
 
-    /// Waits for an answer. Who is silent for too long is given up, whoever has asked: all that follows would queue up
+    /// Waits for an answer. Who is silent for too long is given up, whichever call has asked: all that follows would queue up
     /// behind it.
     pub(super) async fn answer<'a, T, F: Future<Output = Result<T, Error>>>(
         &'a self,

@@ -1,8 +1,8 @@
 //! The one boundary of the API: what it may ask, and what it may change. It knows no engine and
-//! nothing of the runtime; whoever implements [`Backend`] knows both.
+//! nothing of the runtime; an implementation of [`Backend`] knows both.
 //!
 //! Reading never waits: [`Backend::read_model`] is this node's own. Changing commits to the store, and returns only when
-//! the read model has reached that commit, so that whoever changed something reads it back.
+//! the read model has reached that commit, so that a client that changed something reads it back.
 
 use std::{fmt, sync::Arc, time::Duration};
 

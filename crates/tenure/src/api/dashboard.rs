@@ -32,7 +32,7 @@ pub(super) fn router<S: Clone + Send + Sync + 'static>() -> Router<S> {
     Router::new().route("/", get(index)).route("/dashboard/{name}", get(file))
 }
 
-/// Browsers name HTML; whoever takes anything is a program.
+/// Browsers name HTML; a client that takes anything is a program.
 async fn index(headers: HeaderMap) -> Response {
     let accepts = headers.get_all(header::ACCEPT).iter().filter_map(|value| value.to_str().ok());
     if accepts.flat_map(|value| value.split(',')).any(|kind| kind.trim().to_ascii_lowercase().starts_with("text/html"))

@@ -1,4 +1,4 @@
-//! Metrics as text: OpenMetrics, or the older text format for whoever asks for that alone.
+//! Metrics as text: OpenMetrics, or the older text format for a scraper that asks for that alone.
 
 use std::collections::HashSet;
 

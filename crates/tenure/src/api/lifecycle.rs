@@ -197,7 +197,7 @@ async fn stop(
     }
 }
 
-/// What whoever asked without force is told when somebody else's force has ended the flow.
+/// What a caller that asked without force is told when somebody else's force has ended the flow.
 fn by_force(id: &FlowId, word: &str) -> Problem {
     let detail = format!("flow {id} was stopped by somebody else's force: a sink did not confirm it");
     Problem::new(StatusCode::CONFLICT, "stopped_by_force", detail)

@@ -39,7 +39,7 @@ pub(super) async fn locate(
         let detail = format!("flow {id} has no home now; it is {}{why}", view.line.state);
         return Err(Problem::not_now("no_home", detail));
     };
-    // Whoever came here without a token has none there, either.
+    // A client that came here without a token has none there, either.
     let came = if way.is_some_and(|Extension(ConnectInfo(way))| way.protected) { "https" } else { "http" };
     let schemes = schemes(app.settings.identity.as_deref(), &api);
     let scheme = schemes.iter().find(|scheme| **scheme == came).unwrap_or(&schemes[0]);

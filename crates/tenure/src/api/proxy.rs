@@ -1,4 +1,4 @@
-//! The API of a cluster elsewhere, answered on this machine: whoever calls here needs neither TLS nor a token.
+//! The API of a cluster elsewhere, answered on this machine: a local client needs neither TLS nor a token.
 
 use std::sync::Arc;
 

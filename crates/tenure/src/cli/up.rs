@@ -81,7 +81,7 @@ fn end(log: LogFormat, ended: Result<(), StartError>, format: Format) -> ExitCod
     }
 }
 
-/// Whoever starts a node again when it has ended must not wait for whoever reads its last words.
+/// A supervisor that restarts a node must not wait for the reader of its last log lines.
 fn report(failure: Failure, format: Format) -> ExitCode {
     let (told, code) = mpsc::channel();
     thread::spawn(move || told.send(failure.report(format)));

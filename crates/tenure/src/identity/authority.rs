@@ -21,7 +21,7 @@ use rustls::{
 
 use super::secret::Secrets;
 
-/// Every node's certificate has this name, and whoever calls a node checks it.
+/// Every node's certificate has this name, and a client that calls a node checks it.
 pub const PEER: &str = "peer.tenure";
 /// And the one that its API shows has this.
 const API: &str = "api.tenure";
@@ -97,7 +97,7 @@ pub fn ends(node: &str, names: &[String], secrets: &Secrets) -> Result<Ends, Bro
     })
 }
 
-/// A certificate of the first authority, and the way to it from the others: whoever knows one of the secrets only
+/// A certificate of the first authority, and the way to it from the others: a node that knows one of the secrets only
 /// finds our certificate, so that the order in which nodes learn a new one does not matter.
 fn certificate(
     authorities: &[(CertificateParams, KeyPair)],

@@ -35,7 +35,7 @@ pub struct TlsGate {
 }
 
 impl TlsGate {
-    /// Meets whoever calls on that port. An error of `meet` is a refusal.
+    /// Meets each caller on that port. An error of `meet` is a refusal.
     pub fn keep<M, F>(port: TcpListener, meet: M) -> io::Result<TlsGate>
     where
         M: Fn(TcpStream) -> F + Send + 'static,

@@ -89,7 +89,7 @@ impl NeighbourClients {
         schemes(self.identity.as_deref(), addr).iter().map(move |scheme| format!("{scheme}://{addr}"))
     }
 
-    /// A call of the node whose API is at `server`, one of its URLs, in the name of whoever calls this one.
+    /// A call of the node whose API is at `server`, one of its URLs, in the name of this one's caller.
     ///
     /// # Errors
     /// None that could be expected.

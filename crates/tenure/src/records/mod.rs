@@ -6,12 +6,12 @@
 //! | `flow/ID` | [`Flow`](tenure_core::record::Flow) | people, through the API, its catalog or its control plane; its holder completes it; the coordinator forgets it |
 //! | `node/NAME` | [`Node`](tenure_core::record::Node), tied to the node's lease | the node |
 //! | `cordon/NAME` | [`Cordon`](tenure_core::record::Cordon) | people |
-//! | `office` | the coordinator's name, tied to its lease | whoever wins it |
+//! | `office` | the coordinator's name, tied to its lease | the server that wins it |
 //! | `assign/ID` | [`Assignment`](tenure_core::record::Assignment) | the coordinator; the holder hands over and lets go |
 //! | `inbox/NAME/ID` | [`InboxOrder`](tenure_core::record::InboxOrder) | in the same commit as the assignment |
 //! | `verdict/ID` | [`StopRecord`](tenure_core::record::StopRecord) | the holder, or the coordinator where nobody holds |
 //! | `checkpoint/ID/` | [`Checkpoint`](tenure_core::checkpoint::Checkpoint) | the holder of a flow with an `http` sink |
-//! | `cluster` | [`ClusterRecord`](tenure_core::record::ClusterRecord) | once, at bootstrap; whoever has its lineage raised |
+//! | `cluster` | [`ClusterRecord`](tenure_core::record::ClusterRecord) | once, at bootstrap; the server that has its lineage raised |
 //! | `catalog/NAME` | [`Catalog`](tenure_core::catalog::Catalog) | people |
 //! | `sync/NAME` | [`CatalogSync`](tenure_core::catalog::CatalogSync) | its reader; people who approve, or ask for a read |
 //! | `sealing` | [`SealingRecord`](tenure_core::record::SealingRecord) | the server that seals first; servers whose secret changes |

@@ -83,7 +83,7 @@ fn put(txn: Txn, write: &Write) -> Txn {
                 None => txn,
             }
         }
-        // The verdict stays, as the assignment does: whoever waits for the flow to be gone reads there
+        // The verdict stays, as the assignment does: a request that waits for the flow to be gone reads there
         // whether a sink's word was insisted on.
         RecordChange::Forget => txn.delete(keys::flow(id)).delete(keys::checkpoint(id)),
     }

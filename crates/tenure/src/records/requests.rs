@@ -179,7 +179,7 @@ fn is_being_forced(seen: Seen<'_>) -> bool {
 }
 
 /// A stop that is under way keeps the force it was asked with. One that was answered by force does not
-/// answer whoever asks without.
+/// answer a request that asks without.
 fn stopped(seen: Seen<'_>, desired: Desired, force: bool) -> Option<Flow> {
     let there = seen.flow;
     let force = force || is_being_forced(seen);
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stop_that_was_answered_by_force_does_not_answer_whoever_asks_without() {
+    fn a_stop_that_was_answered_by_force_does_not_answer_a_request_that_asks_without() {
         let forced = change(&flow(ONE), &FlowChange::Suspend { force: true }).unwrap().unwrap();
         let answered = Seen { forced: true, ..running(&forced) };
         let id = FlowId::new("a").unwrap();

@@ -108,7 +108,7 @@ pub async fn mark_leaving(
 }
 
 /// Says in a node's record whether its process seems gone; none if it says so already, or that life is over. Its
-/// lease stays, and with it the time that strict flows wait. The office of a suspect is vacant at once: whoever had
+/// lease stays, and with it the time that strict flows wait. The office of a suspect is vacant at once: the coordinator that had
 /// it can write nothing without it.
 pub fn suspect(life: &Life, suspected: bool, cluster_state: &ClusterState) -> Option<Txn> {
     let has_office = suspected && cluster_state.has_office(&life.node);

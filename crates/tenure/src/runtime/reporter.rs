@@ -35,7 +35,7 @@ const PUSH_MAX: usize = 1000;
 /// Where news goes: to every server, one-way.
 pub type Push = Arc<dyn Fn(NodeReport) + Send + Sync>;
 
-/// Set when a connection to a server was opened, which may have heard nothing yet; whoever tells it everything
+/// Set when a connection to a server was opened, which may have heard nothing yet; the task that tells it everything
 /// clears it.
 pub type Newcomers = Arc<AtomicBool>;
 

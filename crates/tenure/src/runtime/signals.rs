@@ -10,7 +10,7 @@ use tracing::{info, warn};
 
 use super::error::StartError;
 
-/// Whoever ends a terminal's processes may send SIGHUP and SIGTERM together, which is one word and not two.
+/// A program that ends a terminal's processes may send SIGHUP and SIGTERM together, which is one word and not two.
 const SAME_WORD: Duration = Duration::from_millis(100);
 
 /// The signals that this process heeds.

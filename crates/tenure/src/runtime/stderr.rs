@@ -54,7 +54,7 @@ fn write(said: &Receiver<Said>) {
     }
 }
 
-/// Whether whoever reads the lines expects JSON.
+/// Whether the reader of the lines expects JSON.
 static JSON: AtomicBool = AtomicBool::new(false);
 
 /// From now on every line is a JSON object, as those of the log are.

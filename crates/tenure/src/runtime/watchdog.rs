@@ -20,7 +20,7 @@ const EVERY: Duration = Duration::from_millis(500);
 /// would lose its flows to others that are as slow.
 pub const SILENCE_MAX: Duration = Duration::from_secs(10);
 
-/// Whoever asks less often than this was not running, and the others were not either.
+/// A watchdog that asks less often than this was not running, and the others were not either.
 const ASLEEP: Duration = Duration::from_secs(3);
 
 /// See the module's head.

@@ -174,7 +174,7 @@ impl<P: Payload> Committer<P> {
         }
     }
 
-    /// First by flow: whoever is not under suspicion goes back to the fresh ones, the suspects are
+    /// First by flow: a flow that is not under suspicion goes back to the fresh ones, the suspects are
     /// halved (or the named one is set apart) and tried again.
     fn divide(&mut self, entries: Group<P>, refusal: &RowRefusal) {
         let (mut suspects, innocent) = by_target(entries, refusal.target.as_ref());

@@ -109,7 +109,7 @@ impl Bisection {
             self.todo.extend(self.found.pop().map(|bad| bad.row..bad.row + 1));
         }
         let Some(part) = self.todo.pop() else { return Next::Found(std::mem::take(&mut self.found)) };
-        // Whoever refuses all of the first ones refuses the flow.
+        // A table that refuses all of the first ones refuses the flow.
         let refuses_all = self.good.is_empty() && self.found.len() >= REFUSED_MAX;
         if refuses_all || self.probes >= PROBES_MAX {
             return Next::GiveUp(self.last_error.clone());

@@ -90,7 +90,7 @@ pub(super) struct Entry<P> {
     aside: Vec<RefusedRow>,
 }
 
-/// So many rows in a row may be kept aside before a flow stops: whoever refuses all of them refuses the
+/// So many rows in a row may be kept aside before a flow stops: a table that refuses all of them refuses the
 /// flow, not the rows, and to go on would lose what the feed does not send again.
 pub const REFUSED_MAX: usize = 100;
 

@@ -71,7 +71,7 @@ impl Part {
     }
 }
 
-/// Which rows the table refuses, whoever asks.
+/// Which rows the table refuses, whichever writer asks.
 fn is_bad(key: &Key, row: usize) -> bool {
     let seed = key.0.as_str().bytes().map(u64::from).sum::<u64>() * 31 + key.1 * 7 + row as u64;
     seed.is_multiple_of(11)
@@ -110,7 +110,7 @@ impl Sink {
         Ok(())
     }
 
-    /// Whoever wants the same rows or fences waits until the zombie has ended, one way or the other.
+    /// A transaction that wants the same rows or fences waits until the zombie has ended, one way or the other.
     fn end_zombies_of(&mut self, parts: &[Part], commits: bool) {
         let flows: BTreeSet<&FlowId> = parts.iter().map(|part| &part.key.0).collect();
         let (mine, others): (Vec<_>, Vec<_>) = std::mem::take(&mut self.zombies)

@@ -27,7 +27,7 @@ pub struct MongoDbClient {
 }
 
 impl MongoDbClient {
-    /// A client for whoever looks at a sink from outside, such as `tenure verify`.
+    /// A client for a tool that looks at a sink from outside, such as `tenure verify`.
     ///
     /// # Errors
     /// The secret is missing here, or is no connection string with a database.

@@ -63,7 +63,7 @@ enum Outcome {
 }
 
 impl Claim {
-    /// Whoever dropped its future does not want to know.
+    /// A caller that dropped its future does not want to know.
     fn answer(self, answer: Result<Claimed, ClaimError>) {
         drop(self.tell.send(answer));
     }

@@ -53,7 +53,7 @@ impl Claim {
     }
 
     fn tell(self, result: Granted) {
-        // Whoever dropped its future does not want to know; the claim was made all the same.
+        // A caller that dropped its future does not want to know; the claim was made all the same.
         drop(self.tell.send(result));
     }
 }
@@ -189,7 +189,7 @@ impl Claims {
         };
         let backend = session.backend.clone();
         let slow = batch.iter().any(|(claim, _)| self.slow.contains(&claim.grant.flow));
-        // A server that waits for its standby is waited for: whoever gave up would find the rows locked by that claim.
+        // A server that waits for its standby is waited for: a caller that gave up would find the rows locked by that claim.
         let outcome = tokio::select! {
             outcome = raise(session, &batch, slow) => Ok(outcome),
             () = shared.clear_the_way(&backend) => Err(shared.reason("the way could not be cleared")),

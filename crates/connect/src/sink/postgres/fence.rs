@@ -174,7 +174,7 @@ pub(super) fn advance_and_commit<P: Payload>(
     position: impl Fn(&P) -> Option<&str>,
     within: Option<u64>,
 ) -> String {
-    // Whoever may be ended is out of the way after half a second; others are not waited for here.
+    // A backend that may be ended is out of the way after half a second; others are not waited for here.
     let mut sql = String::from("SET CONSTRAINTS ALL IMMEDIATE; SET LOCAL lock_timeout = '1s'; ");
     if let Some(ms) = within {
         add(&mut sql, format_args!("SET LOCAL statement_timeout = {}; ", ms.max(1)));

@@ -1,4 +1,4 @@
-//! A connection of its own for whoever looks at a sink from outside, such as `tenure verify`.
+//! A connection of its own for a tool that looks at a sink from outside, such as `tenure verify`.
 //! Nothing of the data path uses it, and no claim ever ends it.
 
 use tenure_core::flow::{Reason, reason::Code, spec::Secret};

@@ -169,7 +169,7 @@ impl Shared {
         }
     }
 
-    /// While the other side of a select waits: whoever of Tenure blocks that backend is ended.
+    /// While the other side of a select waits: any session of Tenure that blocks that backend is ended.
     /// Never returns.
     pub(super) async fn clear_the_way(&self, backend: &Backend) {
         loop {

@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_does_not_know_whether_it_was_committed_has_not_refused_it() {
+    fn a_server_that_does_not_know_whether_it_was_committed_has_not_refused_it() {
         assert_eq!(["08007", "40003"].map(meaning), [Consequence::Lost; 2]);
         assert_eq!(["08006", "40001"].map(meaning), [Consequence::Server, Consequence::InTheWay]);
     }

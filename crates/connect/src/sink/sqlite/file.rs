@@ -118,7 +118,7 @@ impl File {
     /// new file's and spoil that. So the rows in it go where they belong, and then it goes.
     pub(super) fn leave(self) {
         let there = self.log_there();
-        // A log that is where it was, beside its own file, is read by whoever comes next.
+        // A log that is where it was, beside its own file, is read by the next connection.
         if self.log[0].is_none() || (self.log[0] == there[0] && !self.is_replaced()) {
             return;
         }

@@ -56,7 +56,7 @@ const BUSY_TOLD: Duration = Duration::from_secs(5);
 /// How often somebody looks whether the file is still there while nothing is written.
 const WATCH_EVERY: Duration = Duration::from_millis(200);
 /// How long nobody opens what is at the path after the file has moved: until every process has left the old one,
-/// and whoever removes it has removed its log, too. Two logs of one file would overwrite each other.
+/// and a process that removes it has removed its log, too. Two logs of one file would overwrite each other.
 const AWAY_FOR: Duration = Duration::from_millis(500);
 /// Readers of a rollback journal are waited for at the commit, and no new ones get in meanwhile. After so long
 /// they are let in, and the transaction starts anew.

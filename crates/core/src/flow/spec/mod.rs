@@ -126,7 +126,7 @@ pub struct Supervision {
 impl Document {
     /// True if a pipeline does the same by either document.
     pub fn same_pipeline(&self, other: &Document) -> bool {
-        // Named one by one, so that whoever adds a field decides here.
+        // Named one by one, so that a change that adds a field decides here.
         let Document { id, labels: _, params, source, codec, sink, placement: _, supervision: _ } = self;
         (id, params, source, codec, sink) == (&other.id, &other.params, &other.source, &other.codec, &other.sink)
     }

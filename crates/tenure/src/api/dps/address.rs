@@ -1,4 +1,4 @@
-//! Addresses out of messages, judged so that a control plane hears of a wrong one at once. Whoever dials judges the host
+//! Addresses out of messages, judged so that a control plane hears of a wrong one at once. The code that dials judges the host
 //! again, since a name may come to mean something else; a port cannot.
 
 use std::time::Duration;

@@ -7,7 +7,7 @@ fn ids(page: &Value) -> Vec<&str> {
 }
 
 #[tokio::test]
-async fn whoever_gives_the_mark_of_an_answer_gets_what_has_changed_since() {
+async fn a_client_that_gives_the_mark_of_an_answer_gets_what_has_changed_since() {
     let (backend, router) = bench();
     applied(&router, &["a", "b", "c"]).await;
     let (_, whole) = call(&router, "GET", "/v1/flows", "").await;

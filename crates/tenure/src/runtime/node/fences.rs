@@ -27,7 +27,7 @@ const FORMER_RETRY: Duration = Duration::from_secs(1);
 const FORMER_RETRY_MAX: Duration = Duration::from_secs(60);
 
 impl Shell {
-    /// Whoever still writes to a sink that the flow has left is refused there as soon as that can be
+    /// A holder that still writes to a sink that the flow has left is refused there as soon as that can be
     /// done; it is tried for as long as this attempt lasts. Nothing waits for it: a stop raises these
     /// fences again, and insists.
     pub(super) fn fence_off_earlier(&self, flow: &FlowId, token: Token, order: &InboxOrder, quiet: FencedBefore) {
@@ -54,7 +54,7 @@ impl Shell {
             let closings = forms.iter().map(|document| this.close(&flow, token, document, patience));
             let mut closed = join_all(closings).await.into_iter();
             let present = closed.next().unwrap_or(Closed::Done);
-            // Whoever holds a greater token in a sink that was left keeps ours out, which is what we want.
+            // A node that holds a greater token in a sink that was left keeps ours out, which is what we want.
             let closed = closed.map(Closed::or_above).fold(present, worse);
             drop(to_node.send(Input::FenceClosed(flow, token, closed)));
         }));

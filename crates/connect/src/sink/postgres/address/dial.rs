@@ -34,7 +34,7 @@ use crate::{attempts::first_of, certificate, sink::postgres::session::spoken};
 
 /// A peer that acknowledges nothing for this long is gone.
 const SILENT_MAX: Duration = Duration::from_secs(5);
-/// Whoever has not answered after this long is no longer waited for alone.
+/// A host that has not answered after this long is no longer waited for alone.
 const HEAD_START_MAX: Duration = Duration::from_secs(1);
 
 /// What a connection is for.
@@ -91,7 +91,7 @@ impl Address {
         Ok((client, tokio::spawn(driver).abort_handle()))
     }
 
-    /// True if whoever was there last still lets people in. A pooler does without any server behind it.
+    /// True if the host that was there last still lets people in. A pooler does without any server behind it.
     pub(in crate::sink::postgres) async fn is_anybody_there(&self) -> bool {
         let Ok(login) = self.login("tenure-looks").await else { return false };
         let login = Login { wanted: Wanted::Any, ..login };
@@ -215,7 +215,7 @@ where
         match message {
             Ok(AsyncMessage::Notice(notice)) => debug!(%notice, "from the server"),
             Ok(_) => {}
-            // Whoever waits for an answer is told by the client's side.
+            // A call that waits for an answer is told by the client's side.
             Err(error) => return debug!(%error, "a connection ended"),
         }
     }
@@ -234,7 +234,7 @@ async fn suited((client, mut driver): LoggedIn, wanted: Wanted) -> Result<Logged
     };
     let answers = match answer {
         Ok(answers) => answers,
-        // Whoever does not know the question has no copies of this kind.
+        // A server that does not know the question has no copies of this kind.
         Err(error) if error.as_db_error().is_some() => return Ok((client, driver)),
         Err(error) => return Err(Refusal::new(told(&error))),
     };
