@@ -32,16 +32,16 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let document = rawdoc! { "seq": 1_234_567_i64, "price": 101.25, "size": 7_i64, "symbol": "ACME", "note": "a record of usual size" };
     println!("| flows x rows | sink, rows/s | insertMany, rows/s | ratio (least to most) |");
     for (flows, rows) in [(1, 10_000), (200, 100), (1_000, 10)] {
-        let doors = join_all((0..flows).map(async |n| {
+        let handles = join_all((0..flows).map(async |n| {
             let flow = json!({
                 "id": format!("f{flows}.{n}"), "source": { "exec": { "name": "none" } }, "codec": { "ndjson": {} },
                 "sink": { "mongodb": { "url": { "value": url }, "collection": "sink" } },
             });
             let flow = spec(&flow.to_string());
-            let (door, grant) =
-                (sinks.door(&flow).expect("a door"), Grant { flow: flow.id.clone(), ..grant(RideThrough, 1) });
-            door.claim(&grant).await.expect("a claim");
-            (door, grant)
+            let (handle, grant) =
+                (sinks.handle(&flow).expect("a handle"), Grant { flow: flow.id.clone(), ..grant(RideThrough, 1) });
+            handle.claim(&grant).await.expect("a claim");
+            (handle, grant)
         }))
         .await;
         let batch = Batch {
@@ -55,9 +55,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
             let start = Instant::now();
             bare.insert_many(std::iter::repeat_n(&document, flows * rows)).await?;
             let (theirs, start) = (rate(start), Instant::now());
-            let writes = doors
+            let writes = handles
                 .iter()
-                .map(|(door, grant)| door.write(grant.permit(Moment(0)).expect("a permit"), seq, batch.clone()));
+                .map(|(handle, grant)| handle.write(grant.permit(Moment(0)).expect("a permit"), seq, batch.clone()));
             for written in join_all(writes.map(tokio::spawn)).await {
                 assert_eq!(written?, Written::Settled { rows: rows as u64, rejected: 0 });
             }

@@ -1,4 +1,4 @@
-//! The node's door to everything in this crate: run a flow once, close a fence, look at fences.
+//! The node's entry point to everything in this crate: run a flow once, close a fence, look at fences.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -35,7 +35,7 @@ pub struct Setup {
 
 /// Where a flow's sink comes from: the real ones, or a model's.
 pub trait SinkOpener: Send + Sync {
-    /// The flow's door to its sink. Nothing is connected yet, but files may be read (secrets,
+    /// The flow's handle to its sink. Nothing is connected yet, but files may be read (secrets,
     /// certificates); not on the thread that awaits it, because others wait there. The call itself
     /// does nothing; all work is the future's.
     ///

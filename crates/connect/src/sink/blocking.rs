@@ -9,7 +9,7 @@ use tokio::{runtime::Handle, sync::Semaphore};
 /// flows shall not start thousands of threads.
 const AT_ONCE: usize = 16;
 
-/// The threads' door. Clones share the bound.
+/// A handle to the threads. Clones share the bound.
 #[derive(Clone)]
 pub(crate) struct Opening(Arc<Semaphore>);
 

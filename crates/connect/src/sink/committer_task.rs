@@ -1,5 +1,5 @@
 //! The shell around the group committer: carries submissions to the machine, its orders to the
-//! writers, and the writers' answers back. One task per hub; it ends when the hub's last door is
+//! writers, and the writers' answers back. One task per hub; it ends when the hub's last handle is
 //! dropped, and its writers with it.
 
 use std::{
@@ -53,14 +53,14 @@ pub type ToWriter<P> = Box<dyn Fn(Order<P>) + Send + Sync>;
 /// Where writers answer; works from any thread.
 pub type Answers = mpsc::UnboundedSender<(BatchId, Answer)>;
 
-/// The doors' side. A flow has at most one write under way, so the queue behind it is never longer
+/// The handles' side. A flow has at most one write under way, so the queue behind it is never longer
 /// than the number of flows.
 pub struct Group<P> {
     wishes: mpsc::UnboundedSender<Wish<P>>,
     tickets: AtomicU64,
 }
 
-/// What doors send.
+/// What handles send.
 enum Wish<P> {
     Submit(Submission<P>, oneshot::Sender<Written>),
     Withdraw(FlowId, Ticket),

@@ -103,7 +103,7 @@ pub enum Written {
     Failed(Reason),
 }
 
-/// One flow's door to its sink. All methods may be called again after an error.
+/// One flow's handle to its sink. All methods may be called again after an error.
 pub trait FlowSink: Send + Sync {
     /// Raises the fence to the grant's token. Idempotent for the same token and holder. The position is
     /// forgotten if the grant's `origin` is greater than the stored one, or if it is a position in another

@@ -1,5 +1,5 @@
 //! All sinks of one node: flows with the same address share a hub. A hub lives as long as some
-//! flow holds a door to it.
+//! flow holds a handle to it.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -96,13 +96,13 @@ impl Sinks {
         self
     }
 
-    /// The flow's door to its sink, as [`SinkOpener::open`] gives it, on the caller's own thread: not to
+    /// The flow's handle to its sink, as [`SinkOpener::open`] gives it, on the caller's own thread: not to
     /// be called where others wait.
     ///
     /// # Errors
     /// A secret that is not set, or an address that cannot be read.
-    pub fn door(&self, spec: &Spec) -> Result<Arc<dyn FlowSink>, Reason> {
-        self.0.door(spec)
+    pub fn handle(&self, spec: &Spec) -> Result<Arc<dyn FlowSink>, Reason> {
+        self.0.handle(spec)
     }
 }
 
@@ -178,16 +178,16 @@ impl Registry {
     }
 
     /// Reads files: not to be called where others wait.
-    fn door(&self, spec: &Spec) -> Result<Arc<dyn FlowSink>, Reason> {
+    fn handle(&self, spec: &Spec) -> Result<Arc<dyn FlowSink>, Reason> {
         let _within = self.runtime.enter();
         Ok(match &spec.sink {
             Sink::Sqlite(sqlite) => {
-                Arc::new(self.sqlite(&sqlite.path)?.door(sqlite, about(spec), self.refusals.clone()))
+                Arc::new(self.sqlite(&sqlite.path)?.handle(sqlite, about(spec), self.refusals.clone()))
             }
             #[cfg(feature = "mongodb")]
             Sink::MongoDb(sink) => {
                 let hub = self.mongodb(&sink.url).map_err(|reason| SinkLabel(&spec.sink).blamed(&reason))?;
-                hub.door(sink, about(spec), self.refusals.clone())
+                hub.handle(sink, about(spec), self.refusals.clone())
             }
             #[cfg(not(feature = "mongodb"))]
             Sink::MongoDb(_) => return Err(super::without_mongodb()),
@@ -198,10 +198,10 @@ impl Registry {
                 let receiver = HttpReceiver::new(sink, &spec.codec, self.trust.clone(), Arc::clone(&self.world))?;
                 Arc::new(PushSink::new(spec, Box::new(receiver), checkpoints, Arc::clone(&self.world)))
             }
-            Sink::Stdout(_) => Arc::new(self.stdout().door()),
+            Sink::Stdout(_) => Arc::new(self.stdout().handle()),
             Sink::Postgres(postgres) => {
                 let hub = self.postgres(postgres).map_err(|reason| SinkLabel(&spec.sink).blamed(&reason))?;
-                hub.door(postgres, about(spec), self.refusals.clone())
+                hub.handle(postgres, about(spec), self.refusals.clone())
             }
         })
     }
@@ -246,7 +246,7 @@ impl Registry {
 impl SinkOpener for Sinks {
     fn open(&self, spec: Arc<Spec>) -> BoxFuture<'static, Result<Arc<dyn FlowSink>, Reason>> {
         let registry = Arc::clone(&self.0);
-        Box::pin(self.0.opening.clone().elsewhere(move || registry.door(&spec)))
+        Box::pin(self.0.opening.clone().elsewhere(move || registry.handle(&spec)))
     }
 
     /// A sink that does not answer leaves its own flows without a word and no others. Where a hub
@@ -338,10 +338,10 @@ mod tests {
         let sinks = Sinks::new("tenure/test/1", Arc::new(Patient));
         let flow = FlowId::new("f").unwrap();
         let told = async || sinks.look(vec![(flow.clone(), Arc::clone(&spec))]).await.remove(&flow).unwrap();
-        let door = sinks.open(Arc::clone(&spec)).await.unwrap();
+        let handle = sinks.open(Arc::clone(&spec)).await.unwrap();
         drop(secret);
         assert_eq!(told().await.unwrap_err().code, Code::SinkUnreachable);
-        drop(door);
+        drop(handle);
         assert_eq!(told().await.unwrap_err().code, Code::SecretMissing);
     }
 }

@@ -26,7 +26,7 @@ type Answer = Result<Arc<[SocketAddr]>, Arc<str>>;
 
 static TURNS: Semaphore = Semaphore::const_new(AT_ONCE);
 static TROUBLED_TURNS: Semaphore = Semaphore::const_new(TROUBLED_AT_ONCE);
-static DESK: Mutex<Option<Resolver>> = Mutex::new(None);
+static RESOLVER: Mutex<Option<Resolver>> = Mutex::new(None);
 
 #[derive(Default)]
 struct Resolver {
@@ -44,19 +44,19 @@ pub(super) async fn addresses(place: &str) -> io::Result<Vec<SocketAddr>> {
         return Ok(vec![address]);
     }
     let answer = {
-        let mut desk = desk();
-        let desk = desk.get_or_insert_default();
-        if let Some((_, found)) = desk.late.remove(place).filter(|(came, _)| came.elapsed() < LATE_MAX) {
+        let mut resolver = resolver();
+        let resolver = resolver.get_or_insert_default();
+        if let Some((_, found)) = resolver.late.remove(place).filter(|(came, _)| came.elapsed() < LATE_MAX) {
             return Ok(by_turns(&found));
         }
-        let is_troubled = desk.troubled.contains(place);
-        desk.asked.entry(place.to_owned()).or_insert_with(|| look_up(place, is_troubled)).clone()
+        let is_troubled = resolver.troubled.contains(place);
+        resolver.asked.entry(place.to_owned()).or_insert_with(|| look_up(place, is_troubled)).clone()
     };
     answer.await.map(|found| by_turns(&found)).map_err(|error| io::Error::other(&*error))
 }
 
-fn desk() -> MutexGuard<'static, Option<Resolver>> {
-    DESK.lock().unwrap_or_else(PoisonError::into_inner)
+fn resolver() -> MutexGuard<'static, Option<Resolver>> {
+    RESOLVER.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Takes the question off the list, however it ended.
@@ -64,16 +64,16 @@ struct Question(String);
 
 impl Question {
     fn note(&self, found: &io::Result<Vec<SocketAddr>>) {
-        let mut desk = desk();
-        let desk = desk.get_or_insert_default();
+        let mut resolver = resolver();
+        let resolver = resolver.get_or_insert_default();
         // The list holds one of them itself.
-        let is_awaited = desk.asked.get(&self.0).is_some_and(|asked| asked.strong_count() > Some(1));
+        let is_awaited = resolver.asked.get(&self.0).is_some_and(|asked| asked.strong_count() > Some(1));
         match found {
-            Err(_) => drop(desk.troubled.insert(self.0.clone())),
+            Err(_) => drop(resolver.troubled.insert(self.0.clone())),
             Ok(found) => {
-                desk.troubled.remove(&self.0);
+                resolver.troubled.remove(&self.0);
                 if !is_awaited {
-                    desk.late.insert(self.0.clone(), (Instant::now(), found.clone()));
+                    resolver.late.insert(self.0.clone(), (Instant::now(), found.clone()));
                 }
             }
         }
@@ -82,7 +82,7 @@ impl Question {
 
 impl Drop for Question {
     fn drop(&mut self) {
-        desk().get_or_insert_default().asked.remove(&self.0);
+        resolver().get_or_insert_default().asked.remove(&self.0);
     }
 }
 
@@ -139,7 +139,7 @@ mod tests {
         for _ in 0..2 {
             let all = addresses("localhost:7").await.unwrap();
             assert!(all.iter().all(|address| address.ip().is_loopback() && address.port() == 7) && !all.is_empty());
-            assert!(!desk().get_or_insert_default().asked.contains_key("localhost:7"));
+            assert!(!resolver().get_or_insert_default().asked.contains_key("localhost:7"));
         }
         assert!(addresses("no port").await.is_err());
     }
@@ -150,11 +150,11 @@ mod tests {
         // It is asked, and nobody waits.
         assert!(addresses(place).now_or_never().is_none());
         let start = Instant::now();
-        while !desk().get_or_insert_default().late.contains_key(place) {
+        while !resolver().get_or_insert_default().late.contains_key(place) {
             assert!(start.elapsed() < Duration::from_secs(30), "no answer");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         assert!(!addresses(place).now_or_never().unwrap().unwrap().is_empty());
-        assert!(!desk().get_or_insert_default().late.contains_key(place));
+        assert!(!resolver().get_or_insert_default().late.contains_key(place));
     }
 }

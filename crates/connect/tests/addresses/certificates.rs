@@ -13,11 +13,11 @@ pub(crate) struct Made {
 }
 
 /// A folder in which openssl is at work.
-struct Desk(TempDir);
+struct Files(TempDir);
 
-impl Desk {
-    fn new() -> Desk {
-        Desk(tempfile::tempdir().unwrap())
+impl Files {
+    fn new() -> Files {
+        Files(tempfile::tempdir().unwrap())
     }
 
     fn openssl(&self, arguments: &str) {
@@ -37,24 +37,24 @@ impl Desk {
 
 /// The first recipe, "a simple self-signed certificate", with further options.
 pub(crate) fn self_signed(name: &str, further: &str) -> Made {
-    let desk = Desk::new();
+    let files = Files::new();
     let recipe = "req -new -x509 -days 365 -nodes -text -out server.crt -keyout server.key";
-    desk.openssl(format!("{recipe} -subj /CN={name} {further}").trim_end());
-    desk.made("server.crt")
+    files.openssl(format!("{recipe} -subj /CN={name} {further}").trim_end());
+    files.made("server.crt")
 }
 
 /// The second recipe, "a server certificate whose identity can be validated by clients". `further` belongs
 /// to the server's certificate; without it OpenSSL 3.0 makes one of version 1.
 pub(crate) fn issued(name: &str, further: &str) -> Made {
-    let desk = Desk::new();
-    fs::write(desk.0.path().join("openssl.cnf"), "[v3_ca]\nbasicConstraints = critical,CA:true\n").unwrap();
-    desk.openssl("req -new -nodes -text -out root.csr -keyout root.key -subj /CN=root.yourdomain.com");
+    let files = Files::new();
+    fs::write(files.0.path().join("openssl.cnf"), "[v3_ca]\nbasicConstraints = critical,CA:true\n").unwrap();
+    files.openssl("req -new -nodes -text -out root.csr -keyout root.key -subj /CN=root.yourdomain.com");
     let itself = "-extfile openssl.cnf -extensions v3_ca -signkey root.key -out root.crt";
-    desk.openssl(&format!("x509 -req -in root.csr -text -days 3650 {itself}"));
-    desk.openssl(&format!("req -new -nodes -text -out server.csr -keyout server.key -subj /CN={name}"));
+    files.openssl(&format!("x509 -req -in root.csr -text -days 3650 {itself}"));
+    files.openssl(&format!("req -new -nodes -text -out server.csr -keyout server.key -subj /CN={name}"));
     let by_root = "-CA root.crt -CAkey root.key -CAcreateserial -out server.crt";
-    desk.openssl(format!("x509 -req -in server.csr -text -days 365 {by_root} {further}").trim_end());
-    desk.made("root.crt")
+    files.openssl(format!("x509 -req -in server.csr -text -days 365 {by_root} {further}").trim_end());
+    files.made("root.crt")
 }
 
 /// One of its own whose time is over. The program of the manual makes none.

@@ -24,10 +24,12 @@ async fn claimed(url: &str, epoch: u64) -> (Arc<dyn FlowSink>, Grant) {
     let sink = json!({"postgres": {"url": {"file": file.path()}, "table": "t", "columns": {"n": {"at": "/n", "type": "bigint"}}}});
     let source = json!({"tcp": {"address": "127.0.0.1:1"}});
     let spec = spec(&json!({"id": "f", "source": source, "codec": {"ndjson": {}}, "sink": sink}).to_string());
-    let (door, grant) =
-        (Sinks::new(&format!("tenure/{epoch}"), world()).door(&spec).unwrap(), grant(OnLeaseLoss::RideThrough, epoch));
-    door.claim(&grant).await.unwrap();
-    (door, grant)
+    let (handle, grant) = (
+        Sinks::new(&format!("tenure/{epoch}"), world()).handle(&spec).unwrap(),
+        grant(OnLeaseLoss::RideThrough, epoch),
+    );
+    handle.claim(&grant).await.unwrap();
+    (handle, grant)
 }
 
 async fn write(sink: &Arc<dyn FlowSink>, grant: &Grant, number: i64) -> Written {

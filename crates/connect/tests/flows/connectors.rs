@@ -1,4 +1,4 @@
-//! Whole attempts through the node's door: real sockets, a model of the fence.
+//! Whole attempts through the node's entry point: real sockets, a model of the fence.
 
 use std::{
     collections::BTreeMap,

@@ -20,7 +20,7 @@ async fn through_a_proxy() -> (Db, Db, Proxy) {
 async fn a_commit_whose_answer_is_lost_is_found_and_not_repeated() {
     let (direct, db, proxy) = through_a_proxy().await;
     let sinks = sinks("a/1");
-    let (sink, g) = first_claim(db.door(&sinks, "f")).await;
+    let (sink, g) = first_claim(db.handle(&sinks, "f")).await;
     proxy.cut_once(Cut::BeforeItsAnswer);
     assert_eq!(write(&sink, &g, 1, at("p", rows(0..3))).await, settled(3, 0));
     assert!(proxy.has_cut());
@@ -33,7 +33,7 @@ async fn a_commit_whose_answer_is_lost_is_found_and_not_repeated() {
 async fn a_commit_that_never_arrived_is_repeated() {
     let (direct, db, proxy) = through_a_proxy().await;
     let sinks = sinks("a/1");
-    let (sink, g) = first_claim(db.door(&sinks, "f")).await;
+    let (sink, g) = first_claim(db.handle(&sinks, "f")).await;
     proxy.cut_once(Cut::BeforeTheLastMessage);
     assert_eq!(write(&sink, &g, 1, rows(0..3)).await, settled(3, 0));
     assert!(proxy.has_cut());
@@ -45,7 +45,7 @@ async fn a_commit_that_never_arrived_is_repeated() {
 async fn a_commit_whose_answer_is_lost_is_found_even_after_a_takeover() {
     let (direct, db, proxy) = through_a_proxy().await;
     let sinks = sinks("a/1");
-    let (sink, g) = first_claim(db.door(&sinks, "f")).await;
+    let (sink, g) = first_claim(db.handle(&sinks, "f")).await;
     // The claim of the successor comes between the commit and the look.
     direct.sql(
         "CREATE FUNCTION takeover() RETURNS trigger LANGUAGE plpgsql AS
@@ -63,7 +63,7 @@ async fn a_commit_whose_answer_is_lost_is_found_even_after_a_takeover() {
 async fn a_backend_that_is_terminated_while_it_waits_to_commit_costs_nothing() {
     let db = Db::new();
     let sinks = sinks("a/1");
-    let (sink, g) = first_claim(db.door(&sinks, "f")).await;
+    let (sink, g) = first_claim(db.handle(&sinks, "f")).await;
     let stranger = db.fence_locked("f").await;
     let (also, g2) = (std::sync::Arc::clone(&sink), g.clone());
     let writing = tokio::spawn(async move { write(&also, &g2, 1, rows(0..3)).await });
@@ -84,7 +84,7 @@ async fn a_zombie_of_our_own_attempt_that_commits_late_is_recognised() {
         let (direct, db, proxy) = through_a_proxy().await;
         direct.sql(&format!("DROP TABLE t; CREATE TABLE t (n bigint {key})"));
         let sinks = sinks("a/1");
-        let (sink, g) = first_claim(db.door(&sinks, "f")).await;
+        let (sink, g) = first_claim(db.handle(&sinks, "f")).await;
         let stranger = direct.fence_locked("f").await;
         proxy.cut_once(Cut::LeavingAZombie);
         let (also, g2) = (std::sync::Arc::clone(&sink), g.clone());

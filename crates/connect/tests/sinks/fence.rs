@@ -24,7 +24,7 @@ fn each() -> impl Iterator<Item = Box<dyn Database>> {
 async fn rows_and_position_land_together_and_the_next_claim_reads_them() {
     for database in each() {
         let sinks = sinks("a/1");
-        let (sink, g) = (database.door(&sinks, "f"), grant("f", 1, 1));
+        let (sink, g) = (database.handle(&sinks, "f"), grant("f", 1, 1));
         assert_eq!(sink.claim(&g).await, claimed(0, None));
         assert_eq!(write(&sink, &g, 1, at(r"p'1\", rows(0..3))).await, settled(3, 0));
         assert_eq!(write(&sink, &g, 2, rows(3..4)).await, settled(1, 0));
@@ -40,7 +40,7 @@ async fn rows_and_position_land_together_and_the_next_claim_reads_them() {
 async fn a_stale_token_and_a_stale_sequence_write_nothing() {
     for database in each() {
         let (one, two) = (sinks("a/1"), sinks("b/2"));
-        let (old, new) = (database.door(&one, "f"), database.door(&two, "f"));
+        let (old, new) = (database.handle(&one, "f"), database.handle(&two, "f"));
         let (g1, g2) = (grant("f", 1, 1), grant("f", 2, 2));
         old.claim(&g1).await.unwrap();
         assert_eq!(write(&old, &g1, 1, rows(0..1)).await, settled(1, 0));
@@ -62,7 +62,7 @@ async fn a_fence_never_goes_back() {
         let mut highest = 0;
         for (turn, epoch) in [3, 1, 5, 5, 4, 9, 2, 9, 8].into_iter().enumerate() {
             // Each turn another holder: even the same token does not pass.
-            let result = database.door(&sinks, "f").claim(&grant("f", epoch, turn as u128)).await;
+            let result = database.handle(&sinks, "f").claim(&grant("f", epoch, turn as u128)).await;
             assert_eq!(result.is_ok(), epoch > highest, "epoch {epoch} after {highest}");
             highest = highest.max(epoch);
             assert_eq!(token_in(&*database, &sinks).await, Some(Token::first(1, highest)));
@@ -74,7 +74,7 @@ async fn a_fence_never_goes_back() {
 async fn a_fence_is_raised_without_the_users_table() {
     for database in each() {
         let sinks = sinks("a/1");
-        let (sink, g) = (database.door(&sinks, "f"), grant("f", 2, 2));
+        let (sink, g) = (database.handle(&sinks, "f"), grant("f", 2, 2));
         assert_eq!(sink.fence(&g).await, Ok(()));
         assert_eq!(sink.fence(&g).await, Ok(()), "raising it again changes nothing");
         let higher = Err(ClaimError::Higher(Token::first(1, 2)));
@@ -89,7 +89,7 @@ async fn a_fence_is_raised_without_the_users_table() {
 async fn a_fence_keeps_what_the_next_claim_goes_on_from() {
     for database in each() {
         let sinks = sinks("a/1");
-        let (sink, g) = (database.door(&sinks, "f"), grant("f", 1, 1));
+        let (sink, g) = (database.handle(&sinks, "f"), grant("f", 1, 1));
         sink.claim(&g).await.unwrap();
         assert_eq!(write(&sink, &g, 1, at("p", rows(0..1))).await, settled(1, 0));
         assert_eq!(sink.fence(&grant("f", 2, 2)).await, Ok(()));
@@ -104,7 +104,7 @@ async fn a_fence_keeps_what_the_next_claim_goes_on_from() {
 async fn a_fence_is_raised_anew_where_somebody_removed_the_tables() {
     for database in each() {
         let sinks = sinks("a/1");
-        let (sink, g) = (database.door(&sinks, "f"), grant("f", 1, 1));
+        let (sink, g) = (database.handle(&sinks, "f"), grant("f", 1, 1));
         sink.claim(&g).await.unwrap();
         let stopped = grant("f", 2, 2);
         if database.drop_tables() {
@@ -120,7 +120,7 @@ async fn a_fence_is_raised_anew_where_somebody_removed_the_tables() {
 async fn a_table_that_does_not_fit_keeps_no_flow_from_being_fenced_off() {
     for database in each() {
         let sinks = sinks("a/1");
-        let (old, g1, g2) = (database.door(&sinks, "f"), grant("f", 1, 1), grant("f", 2, 2));
+        let (old, g1, g2) = (database.handle(&sinks, "f"), grant("f", 1, 1), grant("f", 2, 2));
         old.claim(&g1).await.unwrap();
         assert_eq!(write(&old, &g1, 1, rows(0..1)).await, settled(1, 0));
         let changed = open(&sinks, &spec("f", database.unfit()));
@@ -137,12 +137,12 @@ async fn a_table_that_does_not_fit_keeps_no_flow_from_being_fenced_off() {
 async fn a_position_counts_for_the_rows_that_it_is_about_and_for_no_others() {
     for database in each() {
         let sinks = sinks("a/1");
-        let door = |table: &str, codec: Value| {
+        let handle = |table: &str, codec: Value| {
             let sink = database.other_table(table, json!({"n": {"at": "/n", "type": "bigint"}}));
             open(&sinks, &support::spec(&document("f", sink, codec).to_string()))
         };
         let by = |pointer: &str| json!({"ndjson": {"position": pointer}});
-        let (t, u) = (door("t", by("/n")), door("u", by("/n")));
+        let (t, u) = (handle("t", by("/n")), handle("u", by("/n")));
         let claim = async |sink: &Arc<dyn FlowSink>, epoch| sink.claim(&grant("f", epoch, 1)).await;
         assert_eq!(claim(&t, 1).await, claimed(0, None));
         assert_eq!(write(&t, &grant("f", 1, 1), 1, at("1000", rows(0..1))).await, settled(1, 0));
@@ -152,8 +152,8 @@ async fn a_position_counts_for_the_rows_that_it_is_about_and_for_no_others() {
         assert_eq!(t.fence(&grant("f", 3, 1)).await, Ok(()), "whoever only raises the fence wants no table");
         assert_eq!(claim(&u, 4).await, claimed(2, Some("7")));
         let ordered = json!({"ndjson": {"position": {"at": "/n", "order": "increasing"}}});
-        assert_eq!(claim(&door("u", ordered), 5).await, claimed(2, Some("7")));
-        assert_eq!(claim(&door("u", by("/time")), 6).await, claimed(2, None), "7 is no time");
+        assert_eq!(claim(&handle("u", ordered), 5).await, claimed(2, Some("7")));
+        assert_eq!(claim(&handle("u", by("/time")), 6).await, claimed(2, None), "7 is no time");
         // Two of these claims began anew, and whoever watches the fence rows is told so.
         database.store_origin();
         assert_eq!(database.numbers(), [0, 2]);

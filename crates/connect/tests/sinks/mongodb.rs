@@ -67,7 +67,7 @@ impl Database for Mongo {
         json!({"mongodb": {"url": {"value": self.url}, "collection": "t", "fields": fields}})
     }
 
-    fn door(&self, sinks: &Sinks, flow: &str) -> Arc<dyn FlowSink> {
+    fn handle(&self, sinks: &Sinks, flow: &str) -> Arc<dyn FlowSink> {
         open(sinks, &spec(flow, self.sink(json!({"n": "/n"}))))
     }
 

@@ -22,8 +22,8 @@ async fn a_writer_frozen_within_a_transaction_holds_no_claim_for_two_seconds() {
     let db = Db::new();
     let sinks = sinks("new/2");
     let names: Vec<String> = (0..300).map(|n| format!("f{n}")).collect();
-    let doors: Vec<_> = names.iter().map(|name| (db.door(&sinks, name), grant(name, 2, 2))).collect();
-    db.door(&sinks, "f7").claim(&grant("f7", 1, 1)).await.unwrap();
+    let handles: Vec<_> = names.iter().map(|name| (db.handle(&sinks, name), grant(name, 2, 2))).collect();
+    db.handle(&sinks, "f7").claim(&grant("f7", 1, 1)).await.unwrap();
     // As if the old holder had stopped between the fence and the commit.
     let frozen = db.session("tenure/old/1").await;
     frozen
@@ -31,13 +31,13 @@ async fn a_writer_frozen_within_a_transaction_holds_no_claim_for_two_seconds() {
         .await
         .unwrap();
     let start = Instant::now();
-    let claims = join_all(doors.iter().map(|(sink, g)| async move { (sink.claim(g).await, start.elapsed()) })).await;
+    let claims = join_all(handles.iter().map(|(sink, g)| async move { (sink.claim(g).await, start.elapsed()) })).await;
     for (claim, took) in claims {
         assert_eq!(claim.unwrap().seq, 0);
         assert!(took < CLAIM_MAX, "{took:?}");
     }
     assert!(frozen.batch_execute("COMMIT").await.is_err(), "the frozen process wakes up and is too late");
-    assert_eq!(write(&doors[7].0, &doors[7].1, 1, rows(5..6)).await, settled(1, 0));
+    assert_eq!(write(&handles[7].0, &handles[7].1, 1, rows(5..6)).await, settled(1, 0));
     assert_eq!(db.sql("SELECT array_agg(n) FROM t"), "{5}");
 }
 
@@ -46,7 +46,7 @@ async fn a_frozen_writers_rows_do_not_hold_up_the_same_rows_of_its_successor() {
     let db = Db::new();
     db.sql("CREATE TABLE t (n bigint PRIMARY KEY)");
     let sinks = sinks("new/2");
-    let (sink, g) = (db.door(&sinks, "f"), grant("f", 2, 2));
+    let (sink, g) = (db.handle(&sinks, "f"), grant("f", 2, 2));
     let frozen = db.session("tenure/old/1").await;
     frozen.batch_execute("BEGIN; INSERT INTO t VALUES (1)").await.unwrap();
     sink.claim(&g).await.unwrap();
@@ -59,7 +59,7 @@ async fn a_frozen_writers_rows_do_not_hold_up_the_same_rows_of_its_successor() {
 async fn where_a_role_may_not_end_others_their_own_timeout_does() {
     let db = Db::new();
     let first = sinks("any/0");
-    db.door(&first, "f").claim(&grant("f", 1, 1)).await.unwrap();
+    db.handle(&first, "f").claim(&grant("f", 1, 1)).await.unwrap();
     db.sql("CREATE ROLE plain LOGIN; GRANT ALL ON ALL TABLES IN SCHEMA public TO plain");
     let frozen = db.session("tenure/old/1").await;
     frozen.batch_execute("SET idle_in_transaction_session_timeout = '2s'").await.unwrap();
@@ -67,7 +67,7 @@ async fn where_a_role_may_not_end_others_their_own_timeout_does() {
     let plain = Db::at(&db.url.replace("postgres@", "plain@"));
     let second = sinks("new/2");
     let start = Instant::now();
-    let claimed = plain.door(&second, "f").claim(&grant("f", 2, 2)).await;
+    let claimed = plain.handle(&second, "f").claim(&grant("f", 2, 2)).await;
     assert_eq!(claimed.unwrap().seq, 0);
     assert!(start.elapsed() < Duration::from_secs(3), "{:?}", start.elapsed());
 }
@@ -77,11 +77,11 @@ async fn a_row_locked_by_a_stranger_holds_up_its_own_flow_only() {
     let db = Db::new();
     let sinks = sinks("new/2");
     for name in ["a", "b", "c"] {
-        db.door(&sinks, name).claim(&grant(name, 1, 1)).await.unwrap();
+        db.handle(&sinks, name).claim(&grant(name, 1, 1)).await.unwrap();
     }
     let stranger = db.fence_locked("b").await;
     let claim = |name: &'static str| {
-        let sink = db.door(&sinks, name);
+        let sink = db.handle(&sinks, name);
         async move { sink.claim(&grant(name, 2, 2)).await }
     };
     let (a, b, c) = tokio::join!(claim("a"), claim("b"), claim("c"));
@@ -97,13 +97,13 @@ async fn a_row_locked_by_a_stranger_holds_up_its_own_flow_only() {
 async fn a_fence_row_locked_by_a_stranger_holds_up_its_own_flows_writes_only() {
     let db = Db::new();
     let sinks = sinks("a/1");
-    let doors = first_claims(&db, &sinks, 50).await;
+    let handles = first_claims(&db, &sinks, 50).await;
     let _stranger = db.fence_locked("f7").await;
-    let held = write(&doors[7].0, &doors[7].1, 1, rows(0..1));
+    let held = write(&handles[7].0, &handles[7].1, 1, rows(0..1));
     let others = async {
         let start = Instant::now();
         for seq in 1..=20 {
-            let others = doors.iter().enumerate().filter(|(n, _)| *n != 7);
+            let others = handles.iter().enumerate().filter(|(n, _)| *n != 7);
             let all = join_all(others.map(|(_, (sink, g))| write(sink, g, seq, rows(0..1)))).await;
             assert!(all.iter().all(|written| *written == settled(1, 0)), "{all:?}");
         }
@@ -119,7 +119,7 @@ async fn a_fence_row_locked_by_a_stranger_holds_up_its_own_flows_writes_only() {
 async fn a_strict_write_is_cut_off_when_its_permit_ends_and_never_lands() {
     let db = Db::new();
     let sinks = sinks("a/1");
-    let (sink, mut g) = first_claim(db.door(&sinks, "f")).await;
+    let (sink, mut g) = first_claim(db.handle(&sinks, "f")).await;
     let stranger = db.fence_locked("f").await;
     g.on_lease_loss = OnLeaseLoss::Stop;
     let start = Instant::now();

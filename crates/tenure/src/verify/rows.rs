@@ -1,6 +1,6 @@
 //! The rows of one table, counted by flow: holes, repetitions, and what the fence says about them.
 
-mod aside;
+mod rejected;
 mod end;
 mod tally;
 
@@ -12,7 +12,7 @@ use super::{
     target::{CheckedTable, DocumentedFlow},
 };
 
-pub use aside::{Aside, number_aside};
+pub use rejected::{Aside, number_aside};
 pub use tally::{Run, Tallies, Tally};
 
 /// A table's rows beside the fence rows.

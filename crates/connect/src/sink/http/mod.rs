@@ -67,7 +67,7 @@ impl From<Reason> for NotAccepted {
     }
 }
 
-/// One attempt's door to its receiver.
+/// One attempt's handle to its receiver.
 pub struct PushSink(Arc<Push>);
 
 struct Push {

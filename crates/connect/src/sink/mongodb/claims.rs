@@ -20,10 +20,11 @@ use tokio::sync::{mpsc, oneshot};
 use tracing::{info, warn};
 
 use super::{
-    aside, collections,
+    collections,
     encoded::Shape,
     error::{Consequence, DUPLICATE_KEY, code, consequence, spoken, statement_errors},
     fence::{self, FENCES, Fence, Step},
+    rejected,
     shared::{Connected, Shared},
 };
 use crate::sink::{ClaimError, Claimed, committer::PATIENCE};
@@ -163,7 +164,7 @@ async fn make_collections(connected: &Connected, claims: &mut Vec<Claim>) -> Res
     let new: BTreeSet<_> = claims.iter().filter(|claim| claim.progress.last_write.is_none()).map(collection).collect();
     let client = &connected.client;
     if !new.is_empty() {
-        aside::make_collection(&client.database).await?;
+        rejected::make_collection(&client.database).await?;
     }
     for name in new.into_iter().flatten() {
         match collections::ensure(&client.database, &name, None).await {

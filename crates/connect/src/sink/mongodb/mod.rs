@@ -6,10 +6,10 @@
 //! lands behind another.
 
 mod address;
-mod aside;
+mod rejected;
 mod claims;
 mod collections;
-mod door;
+mod handle;
 mod encoded;
 mod error;
 mod fence;
@@ -30,11 +30,11 @@ use tokio::sync::mpsc;
 use self::{
     address::ANSWER_MAX,
     claims::Claim,
-    door::Door,
     encoded::{Encoded, Shape},
+    handle::SinkHandle,
     shared::Shared,
 };
-pub use self::{address::MongoDbClient, aside::REJECTED};
+pub use self::{address::MongoDbClient, rejected::REJECTED};
 pub(crate) use self::{address::parse_url, error::spoken};
 use super::{FlowSink, Hub, committer_task::Group, refusals::Refusals};
 use crate::world::World;
@@ -59,9 +59,14 @@ impl MongoDbHub {
         MongoDbHub { shared, claims, group: Group::start(world, super::nonces(), vec![writer], answered) }
     }
 
-    /// A flow's door.
-    pub(super) fn door(self: &Arc<Self>, sink: &MongoDbSink, about: Box<str>, refusals: Refusals) -> Arc<dyn FlowSink> {
-        Arc::new(Door { hub: Arc::clone(self), shape: Arc::new(Shape::of(sink, about)), refusals })
+    /// A flow's handle.
+    pub(super) fn handle(
+        self: &Arc<Self>,
+        sink: &MongoDbSink,
+        about: Box<str>,
+        refusals: Refusals,
+    ) -> Arc<dyn FlowSink> {
+        Arc::new(SinkHandle { hub: Arc::clone(self), shape: Arc::new(Shape::of(sink, about)), refusals })
     }
 }
 

@@ -12,10 +12,10 @@ use tokio::sync::mpsc;
 
 use super::{
     address::MongoDbClient,
-    aside,
     encoded::Encoded,
     error::{Consequence, consequence, spoken, statement_errors},
     fence::{self, FENCES},
+    rejected,
     shared::Shared,
 };
 use crate::sink::{
@@ -92,13 +92,15 @@ impl Writer<'_> {
             Err(error) => return Err(self.meaning(&error, None)),
         }
         self.insert(members).await?;
-        aside::keep(&self.client.database, self.session, members).await.map_err(|error| self.meaning(&error, None))?;
+        rejected::keep(&self.client.database, self.session, members)
+            .await
+            .map_err(|error| self.meaning(&error, None))?;
         if until.first().is_some_and(|end| self.shared.world.now() >= end) {
             return Err(self.again("a permit ended before the commit"));
         }
         // The driver repeats a commit by itself, so no error of it is sure. The next attempt finds out.
         self.session.commit_transaction().await.map_err(|error| Answer::Ambiguous(self.client.blame(&error)))?;
-        aside::forget_old(self.shared, &self.client.database, members);
+        rejected::forget_old(self.shared, &self.client.database, members);
         Ok(())
     }
 

@@ -1,4 +1,4 @@
-//! The desk: claims, many in one statement.
+//! The claimer: claims, many in one statement.
 //!
 //! A claim may find a fence row locked by a transaction of the process that it replaces, frozen in
 //! the middle. Such a transaction is ended by nothing that its client does or does not do; so a
@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_postgres::types::Type;
 
 use super::{
-    DESK, fence,
+    CLAIMER, fence,
     session::{Purpose, Session, spoken, unreachable},
     shared::Shared,
     sqlstate::{Consequence, verdict},
@@ -37,7 +37,7 @@ pub(super) type Granted = Result<(Claimed, Option<Arc<Layout>>), ClaimError>;
 /// A claim that nothing keeps from being made, and the table that it wanted.
 type Ready = (Claim, Option<Arc<Layout>>);
 
-/// A claim at the desk.
+/// A claim that waits.
 pub(super) struct Claim {
     pub(super) grant: Grant,
     /// None: the fence alone, for nothing will be written.
@@ -193,9 +193,9 @@ impl Claims {
         let outcome = tokio::select! {
             outcome = raise(session, &batch, slow) => Ok(outcome),
             () = shared.clear_the_way(&backend) => Err(shared.reason("the way could not be cleared")),
-            why = shared.watch(DESK, &backend) => Err(why),
+            why = shared.watch(CLAIMER, &backend) => Err(why),
         };
-        shared.note(DESK, None);
+        shared.note(CLAIMER, None);
         match outcome {
             Ok(Ok(outcome)) => self.told(batch, outcome),
             Ok(Err(error)) => self.broken(batch, &error),

@@ -46,7 +46,7 @@ const CLEAR: &str = "SELECT a.pid, a.application_name, pg_terminate_backend(a.pi
 const DOES: &str = "SELECT coalesce(wait_event, ''), coalesce(state, '') FROM pg_stat_activity WHERE pid = $1";
 
 /// A backend, seen from outside.
-enum Seen {
+enum Activity {
     /// It does its work, or waits for that.
     Works(String),
     /// It waits for us.
@@ -67,7 +67,7 @@ pub(super) struct Shared {
     /// Opened when needed.
     aside: tokio::sync::Mutex<Option<Session>>,
     told_about_rights: AtomicBool,
-    /// What each writer, and the desk, waits for, if that takes long.
+    /// What each writer, and the claimer, waits for, if that takes long.
     notes: Mutex<[Option<Reason>; WRITERS + 1]>,
     pub(super) kept: AsideCounts,
 }
@@ -122,16 +122,16 @@ impl Shared {
         loop {
             let Some(pid) = backend.pid() else { return self.reason("no answer for 5 s") };
             match self.ask_about(pid).await {
-                Seen::Silence if was_silent => return self.reason("the server does not answer"),
-                Seen::Silence => {
+                Activity::Silence if was_silent => return self.reason("the server does not answer"),
+                Activity::Silence => {
                     was_silent = true;
                     continue;
                 }
-                Seen::Gone => return self.reason("the server does not know the transaction any more"),
-                Seen::Idle if waited_for_us => return self.reason("what was sent does not arrive"),
-                Seen::Idle => waited_for_us = true,
-                Seen::Unknown => waited_for_us = false,
-                Seen::Works(event) => {
+                Activity::Gone => return self.reason("the server does not know the transaction any more"),
+                Activity::Idle if waited_for_us => return self.reason("what was sent does not arrive"),
+                Activity::Idle => waited_for_us = true,
+                Activity::Unknown => waited_for_us = false,
+                Activity::Works(event) => {
                     waited_for_us = false;
                     let detail = match event.as_str() {
                         "SyncRep" => {
@@ -149,22 +149,22 @@ impl Shared {
     }
 
     /// What that backend does, as another connection sees it.
-    async fn ask_about(&self, pid: i32) -> Seen {
+    async fn ask_about(&self, pid: i32) -> Activity {
         let ask = async {
             let mut aside = self.aside.lock().await;
-            let Ok(session) = self.opened(&mut aside).await else { return Seen::Unknown };
+            let Ok(session) = self.opened(&mut aside).await else { return Activity::Unknown };
             let Ok(rows) = session.query(DOES, &[(&pid, Type::INT4)]).await else {
                 *aside = None;
-                return Seen::Unknown;
+                return Activity::Unknown;
             };
-            let Some(row) = rows.first() else { return Seen::Gone };
+            let Some(row) = rows.first() else { return Activity::Gone };
             let (event, state): (String, String) = (row.get(0), row.get(1));
-            if state.starts_with("idle") { Seen::Idle } else { Seen::Works(event) }
+            if state.starts_with("idle") { Activity::Idle } else { Activity::Works(event) }
         };
         tokio::select! {
             seen = ask => seen,
             () = self.world.sleep(LOOK_MAX) => {
-                if self.address.is_anybody_there().await { Seen::Unknown } else { Seen::Silence }
+                if self.address.is_anybody_there().await { Activity::Unknown } else { Activity::Silence }
             }
         }
     }

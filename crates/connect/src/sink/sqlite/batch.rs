@@ -13,10 +13,10 @@ use tenure_core::{
 
 use super::{
     Rows,
-    aside::Aside,
     fault::Fault as Meaning,
     fence,
     insert::{Halt, insert},
+    rejected::Aside,
     table::{Layout, Table, ensure_own, has_own},
     thread::Claim,
 };

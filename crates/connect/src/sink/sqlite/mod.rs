@@ -10,7 +10,7 @@
 //! (`column`, `file`), and it may be moved, replaced or deleted at any time: a batch counts when it is
 //! in the file that is at the path, and the fence rows in there say what comes next (`thread`).
 
-mod aside;
+mod rejected;
 mod batch;
 mod column;
 mod fault;
@@ -118,8 +118,8 @@ impl SqliteHub {
         SqliteHub { path, jobs, group, closing }
     }
 
-    /// A flow's door.
-    pub(super) fn door(self: &Arc<Self>, sink: &Sqlite, about: Box<str>, refusals: Refusals) -> SqliteSink {
+    /// A flow's handle.
+    pub(super) fn handle(self: &Arc<Self>, sink: &Sqlite, about: Box<str>, refusals: Refusals) -> SqliteSink {
         SqliteSink { hub: Arc::clone(self), table: Arc::new(Table::of(sink, about)), refusals }
     }
 }
@@ -142,7 +142,7 @@ impl Hub for SqliteHub {
     }
 }
 
-/// One flow's door to its table.
+/// One flow's handle to its table.
 pub struct SqliteSink {
     hub: Arc<SqliteHub>,
     table: Arc<Table>,

@@ -31,7 +31,7 @@ async fn behind_scissors(server: &MongoDb, db: &Mongo) -> (Proxy, Mongo) {
 async fn a_commit_whose_answer_is_lost_lands_once() {
     let db = Mongo::on(&SERVER);
     let (proxy, cut_off) = behind_scissors(&SERVER, &db).await;
-    let (sink, g) = first_claim(cut_off.door(&sinks("a/1"), "f")).await;
+    let (sink, g) = first_claim(cut_off.handle(&sinks("a/1"), "f")).await;
     // The driver repeats a commit once by itself; the committer finds out what it cannot.
     let cuts = [Cut::BeforeTheLastMessage, Cut::BeforeItsAnswer].into_iter().flat_map(|cut| [(cut, 1), (cut, 2)]);
     for (seq, (cut, times)) in (1..).zip(cuts) {
@@ -55,7 +55,7 @@ async fn a_user_who_may_only_read_and_write_ends_a_frozen_transaction_of_its_own
     root.run(r#"{"createUser": "me", "pwd": "p@ss", "roles": [{"role": "readWrite", "db": "d"}]}"#);
     let db = user("me");
     let _victim = Victim::frozen(&db, &root).await;
-    let (sink, g) = (db.door(&sinks("next/2"), "f"), grant("f", 2, 2));
+    let (sink, g) = (db.handle(&sinks("next/2"), "f"), grant("f", 2, 2));
     let found = sink.claim(&g).await.unwrap();
     assert_eq!(write(&sink, &g, found.seq + 1, with_rejected(rows(0..1), "x")).await, settled(1, 1));
 }
@@ -63,14 +63,14 @@ async fn a_user_who_may_only_read_and_write_ends_a_frozen_transaction_of_its_own
 #[tokio::test(flavor = "multi_thread")]
 async fn a_strangers_lock_holds_up_the_writes_and_claims_of_one_flow_only() {
     let (db, sinks) = (Mongo::on(&SERVER), sinks("a/1"));
-    let doors = first_claims(&db, &sinks, 20).await;
+    let handles = first_claims(&db, &sinks, 20).await;
     let client = Client::with_uri_str(&db.url).await.unwrap();
     let fences = client.default_database().unwrap().collection::<Document>("tenure_flow_fence");
     let mut stranger = client.start_session().await.unwrap();
     stranger.start_transaction().await.unwrap();
     fences.update_one(doc! { "_id": "f7" }, doc! { "$set": { "note": 1 } }).session(&mut stranger).await.unwrap();
-    let mut written = join_all(doors.iter().map(|(sink, g)| write(sink, g, 1, rows(0..1)))).await;
-    let mut claims = join_all(doors.iter().map(|(sink, g)| sink.claim(&grant(g.flow.as_str(), 2, 1)))).await;
+    let mut written = join_all(handles.iter().map(|(sink, g)| write(sink, g, 1, rows(0..1)))).await;
+    let mut claims = join_all(handles.iter().map(|(sink, g)| sink.claim(&grant(g.flow.as_str(), 2, 1)))).await;
     let held = format!("{:?} {:?}", written.remove(7), claims.remove(7));
     assert_eq!(held.matches("is locked by").count(), 2, "{held}");
     assert_eq!((written, claims), (vec![settled(1, 0); 19], vec![claimed(1, None); 19]));
@@ -115,7 +115,7 @@ impl Victim {
     }
 
     async fn work(db: Mongo) {
-        let (sink, g) = first_claim(db.door(&sinks("victim/1"), "f")).await;
+        let (sink, g) = first_claim(db.handle(&sinks("victim/1"), "f")).await;
         let start = Instant::now();
         for seq in (1..).take_while(|_| start.elapsed() < PATIENCE * 3) {
             let next = seq as i64 * 20;
@@ -137,7 +137,7 @@ async fn a_frozen_holder_and_a_killed_one_leave_no_hole_and_nothing_twice() {
         let db = Mongo::on(&SERVER);
         let mut victim = Victim::frozen(&db, &Mongo::admin(&SERVER)).await;
         victim.signal(signal);
-        let (sink, g, start) = (db.door(&sinks("next/2"), "f"), grant("f", 2, 2), Instant::now());
+        let (sink, g, start) = (db.handle(&sinks("next/2"), "f"), grant("f", 2, 2), Instant::now());
         let found = sink.claim(&g).await.unwrap();
         let took = start.elapsed();
         assert!(took < Duration::from_secs(20), "the server would end it after a minute: {took:?}");

@@ -69,7 +69,7 @@ async fn a_duplicate_key_and_other_faults_of_a_record_set_it_aside_and_stop_nobo
 async fn a_collection_that_refuses_everything_stops_its_flow_and_loses_nothing() {
     let db = Mongo::on(&SERVER);
     db.run(r#"{"create": "t", "validator": {"n": -1}}"#);
-    let (sink, g) = first_claim(db.door(&sinks("a/1"), "f")).await;
+    let (sink, g) = first_claim(db.handle(&sinks("a/1"), "f")).await;
     let Written::Failed(reason) = write(&sink, &g, 1, at("p", rows(0..150))).await else { panic!() };
     assert!(reason.detail.contains("failed validation"), "{reason}");
     assert_eq!((sink.claim(&g).await, db.documents("tenure_rejected").len()), (claimed(0, None), 0));
@@ -79,7 +79,7 @@ async fn a_collection_that_refuses_everything_stops_its_flow_and_loses_nothing()
 async fn a_collection_without_transactions_fails_its_own_claims_only() {
     let (db, sinks) = (Mongo::on(&SERVER), sinks("a/1"));
     db.run(r#"{"create": "series", "timeseries": {"timeField": "at"}}"#);
-    let (series, plain) = (open(&sinks, &spec("s", db.other_table("series", json!({})))), db.door(&sinks, "f"));
+    let (series, plain) = (open(&sinks, &spec("s", db.other_table("series", json!({})))), db.handle(&sinks, "f"));
     let (refused, taken) = tokio::join!(series.claim(&grant("s", 1, 1)), plain.claim(&grant("f", 1, 1)));
     assert!(
         matches!(&refused, Err(ClaimError::Failed(it)) if it.detail.contains("series is a timeseries")),
@@ -91,7 +91,7 @@ async fn a_collection_without_transactions_fails_its_own_claims_only() {
 #[tokio::test(flavor = "multi_thread")]
 async fn only_the_newest_rejected_records_of_a_flow_stay() {
     let db = Mongo::on(&SERVER);
-    let (sink, g) = first_claim(db.door(&sinks("a/1"), "f")).await;
+    let (sink, g) = first_claim(db.handle(&sinks("a/1"), "f")).await;
     db.command(doc! { "aggregate": "tenure_flow_fence", "cursor": {}, "writeConcern": { "w": "majority" }, "pipeline": [
         { "$project": { "n": { "$range": [0, ASIDE_KEPT as i32] } } }, { "$unwind": "$n" },
         { "$project": { "_id": { "$toObjectId": { "$concat": ["00000000000000000", { "$toString": { "$add": ["$n", 1_000_000] } }] } }, "flow": "f" } },

@@ -35,7 +35,7 @@ async fn a_urls_mistakes_are_named_and_its_password_is_not() {
         ("mongodb://me:MARKER@127.0.0.1:1/d".to_owned(), Code::SinkUnreachable, "Connection refused"),
     ];
     let tried = mistakes.map(async |(url, code, words)| {
-        let claimed = Mongo { url }.door(&sinks("a/1"), "f").claim(&grant("f", 1, 1)).await;
+        let claimed = Mongo { url }.handle(&sinks("a/1"), "f").claim(&grant("f", 1, 1)).await;
         let Err(ClaimError::Failed(reason)) = claimed else { panic!("{words}: {claimed:?}") };
         println!("{reason}");
         assert!(reason.code == code && reason.detail.contains(words) && !reason.detail.contains("MARKER"), "{reason}");
@@ -53,7 +53,7 @@ fn spoil_an_insert(server: &MongoDb, mut how: Document) {
 async fn a_slow_server_is_waited_for_and_a_hung_one_is_not() {
     let server = MongoDb::replica_set();
     let db = Mongo::on(&server);
-    let (sink, g) = first_claim(db.door(&sinks("a/1"), "f")).await;
+    let (sink, g) = first_claim(db.handle(&sinks("a/1"), "f")).await;
     spoil_an_insert(&server, doc! { "blockConnection": true, "blockTimeMS": 10_000 });
     let says_so = eventually("it says so", || sink.remark().is_some_and(|it| it.code == Code::SinkSlow));
     assert_eq!(tokio::join!(write(&sink, &g, 1, rows(0..1)), says_so).0, settled(1, 0));
@@ -73,7 +73,7 @@ async fn a_slow_server_is_waited_for_and_a_hung_one_is_not() {
 async fn neither_a_servers_fault_nor_the_end_of_a_permit_sets_a_row_aside_or_stores_it() {
     let server = MongoDb::replica_set();
     let db = Mongo::on(&server);
-    let (sink, g) = first_claim(db.door(&sinks("a/1"), "f")).await;
+    let (sink, g) = first_claim(db.handle(&sinks("a/1"), "f")).await;
     // No right, and a full disk.
     for code in [13, 14031] {
         spoil_an_insert(&server, doc! { "errorCode": code });
@@ -100,7 +100,7 @@ async fn what_was_settled_outlives_the_primary_whatever_the_url_says() {
     let is = |server: &MongoDb, role| Mongo::admin(server).command(doc! { "hello": 1 }).get_bool(role).unwrap();
     eventually("all have joined", || servers.iter().all(|it| is(it, "secondary") || is(it, "isWritablePrimary"))).await;
     let db = Mongo { url: format!("mongodb://{}/d?w=1&readPreference=secondary", hosts.join(",")) };
-    let (sink, start) = (db.door(&sinks("a/1"), "f"), Instant::now());
+    let (sink, start) = (db.handle(&sinks("a/1"), "f"), Instant::now());
     let (mut stored, mut is_killed) = (0, false);
     // As a pipeline does: after a failure it claims again, and goes on from there.
     for epoch in 1.. {

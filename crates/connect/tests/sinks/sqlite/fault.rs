@@ -48,8 +48,8 @@ async fn a_row_that_breaks_a_rule_is_kept_aside_whatever_the_rule_is() {
         let file = File::new();
         file.run(create);
         let sinks = sinks("a");
-        let doors = first_claims(&file, &sinks, 3).await;
-        let all = doors.iter().zip([rows(12..15), rows([12]), rows([14])]);
+        let handles = first_claims(&file, &sinks, 3).await;
+        let all = handles.iter().zip([rows(12..15), rows([12]), rows([14])]);
         // Of a unique column nobody else may have the number.
         let unique = create.contains("UNIQUE");
         let all = all.map(|((sink, g), batch)| {
@@ -70,7 +70,7 @@ async fn a_table_that_is_broken_stops_its_flows_and_loses_nothing() {
     file.run("CREATE TABLE t (n); CREATE TABLE log (n); CREATE TABLE u (n)");
     file.run("CREATE TRIGGER copy AFTER INSERT ON t BEGIN INSERT INTO log VALUES (new.n); END");
     let sinks = sinks("a");
-    let (sink, g) = first_claim(file.door(&sinks, "f")).await;
+    let (sink, g) = first_claim(file.handle(&sinks, "f")).await;
     let other = json!({"sqlite": {"path": file.path(), "table": "u", "columns": {"n": "/n"}}});
     let (beside, h) = (open(&sinks, &spec("g", other)), crate::house::grant("g", 1, 1));
     beside.claim(&h).await.unwrap();
@@ -90,7 +90,7 @@ async fn a_table_that_is_broken_stops_its_flows_and_loses_nothing() {
 async fn a_value_that_is_no_whole_number_has_no_place_in_an_integer_key() {
     let file = File::new();
     file.run("CREATE TABLE t (n INTEGER PRIMARY KEY)");
-    let (sink, g) = first_claim(file.door(&sinks("a"), "f")).await;
+    let (sink, g) = first_claim(file.handle(&sinks("a"), "f")).await;
     let cells = [Cell::Number("1"), Cell::Text("x"), Cell::Number("2.5"), Cell::Text("7")];
     let batch = Batch { rows: cells.into_iter().map(|cell| [cell]).collect(), ..Batch::default() };
     assert_eq!(write(&sink, &g, 1, batch).await, settled(2, 2));
@@ -102,13 +102,13 @@ async fn a_table_that_refuses_record_after_record_stops_its_flow() {
     let file = File::new();
     file.run("CREATE TABLE t (n INTEGER CHECK (n < 0))");
     let sinks = sinks("a/1");
-    let (sink, g) = first_claim(file.door(&sinks, "f")).await;
+    let (sink, g) = first_claim(file.handle(&sinks, "f")).await;
     for seq in 1..100 {
         assert_eq!(write(&sink, &g, seq, rows([seq as i64])).await, settled(0, 1));
     }
     for _ in 0..2 {
         // Another attempt knows what came before it.
-        let sink = file.door(&sinks, "f");
+        let sink = file.handle(&sinks, "f");
         let Written::Failed(reason) = write(&sink, &g, 100, rows([100])).await else { panic!() };
         assert!(reason.detail.contains("refuses record after record, 100 by now"), "{reason}");
     }

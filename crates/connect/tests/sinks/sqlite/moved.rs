@@ -39,7 +39,7 @@ fn numbers(path: &str) -> Vec<i64> {
 #[tokio::test]
 async fn after_a_file_was_deleted_its_flows_go_on_in_a_new_one() {
     let file = File::new();
-    let (sink, g) = first_claim(file.door(&sinks("a"), "f")).await;
+    let (sink, g) = first_claim(file.handle(&sinks("a"), "f")).await;
     assert_eq!(write(&sink, &g, 1, at("3", rows(0..3))).await, settled(3, 0));
     for ending in ["", "-wal", "-shm"] {
         fs::remove_file(file.path() + ending).unwrap();
@@ -57,9 +57,9 @@ async fn after_a_backup_was_moved_into_place_its_flows_go_on_from_there() {
     let file = File::new();
     let two = sinks("b");
     // Another process writes the same file.
-    let (beside, h) = (file.door(&two, "g"), grant("g", 1, 1));
+    let (beside, h) = (file.handle(&two, "g"), grant("g", 1, 1));
     beside.claim(&h).await.unwrap();
-    let (sink, g) = first_claim(file.door(&sinks("a"), "f")).await;
+    let (sink, g) = first_claim(file.handle(&sinks("a"), "f")).await;
     assert_eq!(write(&sink, &g, 1, at("100", rows(0..100))).await, settled(100, 0));
     let backup = file.backup();
     assert_eq!(write(&sink, &g, 2, at("9000", rows(100..9000))).await, settled(8900, 0));
@@ -106,7 +106,7 @@ async fn a_link_to_a_file_is_followed_when_the_file_or_the_link_is_replaced() {
 #[tokio::test]
 async fn a_batch_goes_on_in_a_copy_that_knows_the_one_before() {
     let file = File::new();
-    let (sink, g) = first_claim(file.door(&sinks("a"), "f")).await;
+    let (sink, g) = first_claim(file.handle(&sinks("a"), "f")).await;
     assert_eq!(write(&sink, &g, 1, rows(0..3)).await, settled(3, 0));
     fs::rename(file.backup(), file.path()).unwrap();
     assert_eq!(write(&sink, &g, 2, rows(3..6)).await, settled(3, 0));
@@ -116,7 +116,7 @@ async fn a_batch_goes_on_in_a_copy_that_knows_the_one_before() {
 #[tokio::test]
 async fn a_log_that_somebody_tidied_away_takes_no_rows_with_it() {
     let file = File::new();
-    let (sink, g) = first_claim(file.door(&sinks("a"), "f")).await;
+    let (sink, g) = first_claim(file.handle(&sinks("a"), "f")).await;
     for (seq, endings) in [(1, vec!["-wal", "-shm"]), (2, vec!["-wal"]), (3, vec!["-shm"]), (4, vec![])] {
         assert_eq!(write(&sink, &g, seq, rows([seq as i64])).await, settled(1, 0));
         for ending in endings {
@@ -130,7 +130,7 @@ async fn a_log_that_somebody_tidied_away_takes_no_rows_with_it() {
 #[tokio::test]
 async fn while_nothing_is_written_the_log_of_a_replaced_file_goes_by_itself() {
     let file = File::new();
-    let (sink, g) = first_claim(file.door(&sinks("a"), "f")).await;
+    let (sink, g) = first_claim(file.handle(&sinks("a"), "f")).await;
     assert_eq!(write(&sink, &g, 1, rows(0..3)).await, settled(3, 0));
     fs::rename(file.backup(), file.path()).unwrap();
     eventually("the log is gone", || !fs::exists(file.path() + "-wal").unwrap()).await;
@@ -142,7 +142,7 @@ async fn a_new_file_has_a_write_ahead_log_and_a_users_file_keeps_its_journal() {
     let (new, old) = (File::new(), File::new());
     old.run("CREATE TABLE mine (n)");
     for (file, mode) in [(new, "wal"), (old, "delete")] {
-        let (sink, g) = first_claim(file.door(&sinks("a"), "f")).await;
+        let (sink, g) = first_claim(file.handle(&sinks("a"), "f")).await;
         assert_eq!(write(&sink, &g, 1, rows(0..3)).await, settled(3, 0));
         assert_eq!(file.one("PRAGMA journal_mode"), format!("Text({mode:?})"));
     }
@@ -152,7 +152,7 @@ async fn a_new_file_has_a_write_ahead_log_and_a_users_file_keeps_its_journal() {
 async fn readers_of_a_rollback_journal_are_waited_for_and_others_are_let_in() {
     let file = File::new();
     file.run("CREATE TABLE t (n)");
-    let (sink, g) = first_claim(file.door(&sinks("a"), "f")).await;
+    let (sink, g) = first_claim(file.handle(&sinks("a"), "f")).await;
     let reader = file.connect();
     reader.execute_batch("BEGIN; SELECT * FROM t").unwrap();
     let (also, h) = (Arc::clone(&sink), g.clone());

@@ -31,11 +31,11 @@ fn progress(path: &str, flow: &str) -> String {
 async fn a_process_that_counts() {
     let (path, flow) = (env::var(FILE).unwrap(), env::var(FLOW).unwrap());
     let sink = json!({"sqlite": {"path": path, "table": "t", "columns": {"flow": "/flow", "n": "/n"}}});
-    let (door, g) = (open(&sinks(&flow), &spec(&flow, sink)), grant(&flow, 1, 1));
+    let (handle, g) = (open(&sinks(&flow), &spec(&flow, sink)), grant(&flow, 1, 1));
     let mut settled = 0;
     loop {
         // As a node does: whatever went wrong, a new claim tells from where to go on.
-        let Ok(claimed) = door.claim(&g).await else {
+        let Ok(claimed) = handle.claim(&g).await else {
             tokio::time::sleep(Duration::from_millis(10)).await;
             continue;
         };
@@ -44,7 +44,7 @@ async fn a_process_that_counts() {
             let numbers = [last + 1, last + 2, last + 3].map(|n| n.to_string());
             let rows = numbers.iter().map(|n| [Cell::Text(&flow), Cell::Number(n)]).collect();
             let position = Some(Position(numbers[2].as_str().into()));
-            let Written::Settled { .. } = write(&door, &g, seq, Batch { rows, position, ..Batch::default() }).await
+            let Written::Settled { .. } = write(&handle, &g, seq, Batch { rows, position, ..Batch::default() }).await
             else {
                 break;
             };

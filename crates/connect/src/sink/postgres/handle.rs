@@ -1,4 +1,4 @@
-//! One flow's door to its table.
+//! One flow's handle to its table.
 
 use std::sync::{Arc, Mutex, PoisonError};
 

@@ -1,4 +1,4 @@
-//! One flow's door to its collection.
+//! One flow's handle to its collection.
 
 use std::sync::Arc;
 
@@ -20,13 +20,13 @@ use crate::{
 };
 
 #[derive(Clone)]
-pub(super) struct Door {
+pub(super) struct SinkHandle {
     pub(super) hub: Arc<MongoDbHub>,
     pub(super) shape: Arc<Shape>,
     pub(super) refusals: Refusals,
 }
 
-impl Door {
+impl SinkHandle {
     /// Asked for at once, answered in the future.
     fn raise(&self, grant: &Grant, shape: Option<Arc<Shape>>) -> BoxFuture<'static, Result<Claimed, ClaimError>> {
         let (tell, told) = oneshot::channel();
@@ -37,7 +37,7 @@ impl Door {
     }
 }
 
-impl FlowSink for Door {
+impl FlowSink for SinkHandle {
     fn claim(&self, grant: &Grant) -> BoxFuture<'static, Result<Claimed, ClaimError>> {
         self.raise(grant, Some(Arc::clone(&self.shape)))
     }
@@ -47,7 +47,8 @@ impl FlowSink for Door {
     }
 
     fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> BoxFuture<'static, Written> {
-        let (Door { hub, shape, refusals }, grant, until) = (self.clone(), permit.grant.clone(), permit.until.cloned());
+        let (SinkHandle { hub, shape, refusals }, grant, until) =
+            (self.clone(), permit.grant.clone(), permit.until.cloned());
         Box::pin(async move {
             let (collection, unreadable) = (Arc::clone(&shape.collection), batch.rejected.len() as u64);
             let load = Encoded::of(batch, shape, refusals.of(&grant.flow));
