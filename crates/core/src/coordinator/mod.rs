@@ -42,7 +42,7 @@ use crate::{
 const RESIGN_EVERY: Duration = Duration::from_millis(500);
 
 /// Names a commit until it is answered. Rises, and is never used twice by one machine.
-pub type Batch = u64;
+pub type BatchId = u64;
 
 /// What the world tells the coordinator.
 #[derive(Clone, PartialEq, Debug)]
@@ -53,7 +53,7 @@ pub enum Input {
     /// at `Ready` and `At`, never between the changes of one commit.
     Watched(WatchEvent<Fact>),
     /// Answers a [`Effect::Commit`]. Each is answered exactly once.
-    Answer(Batch, BatchResult),
+    Answer(BatchId, BatchResult),
     /// A round is over. What it measured counts once, and only where all is at rest.
     Measured(Measured),
     /// Give the office up and never ask for it again: this process is about to leave.
@@ -91,7 +91,7 @@ pub enum Effect {
     /// Write all of these or none, guarded by the office.
     Commit {
         /// To be named in the answer.
-        batch: Batch,
+        batch: BatchId,
         /// The proof.
         office: Office,
         /// At most [`WRITES_PER_COMMIT`], of as many flows.
@@ -101,7 +101,7 @@ pub enum Effect {
 
 /// What a coordinator is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Role {
+pub enum OfficeRole {
     /// Somebody else has the office, or we may not ask for it now.
     Standby,
     /// We have asked for it.
@@ -136,7 +136,7 @@ enum Term {
 
 /// Who has the office, by the cluster state.
 enum OfficeSeen {
-    NoPicture,
+    NoClusterState,
     Vacant,
     Ours(Office),
     Theirs,
@@ -150,7 +150,7 @@ pub struct Coordinator {
     mirror: Mirror<ClusterState>,
     session: Option<SessionId>,
     role: Term,
-    batches: Batch,
+    batches: BatchId,
 }
 
 impl Coordinator {
@@ -187,14 +187,14 @@ impl Coordinator {
     }
 
     /// What it is now.
-    pub fn post(&self) -> Role {
+    pub fn post(&self) -> OfficeRole {
         match &self.role {
-            Term::Standby => Role::Standby,
-            Term::Candidate { .. } => Role::Candidate,
-            Term::InOffice(_) if self.mirror.is_current() => Role::Active,
-            Term::InOffice(_) => Role::CatchingUp,
-            Term::Deposed { .. } => Role::Deposed,
-            Term::Retired { .. } => Role::Retired,
+            Term::Standby => OfficeRole::Standby,
+            Term::Candidate { .. } => OfficeRole::Candidate,
+            Term::InOffice(_) if self.mirror.is_current() => OfficeRole::Active,
+            Term::InOffice(_) => OfficeRole::CatchingUp,
+            Term::Deposed { .. } => OfficeRole::Deposed,
+            Term::Retired { .. } => OfficeRole::Retired,
         }
     }
 
@@ -236,7 +236,7 @@ impl Coordinator {
         self.mirror.hear(event);
     }
 
-    fn answered(&mut self, now: Moment, batch: Batch, answer: BatchResult) {
+    fn answered(&mut self, now: Moment, batch: BatchId, answer: BatchResult) {
         let Term::InOffice(workload) = &mut self.role else { return };
         if workload.answered(now, batch, answer, self.mirror.at()) == workload::AfterCommit::Deposed {
             self.role = Term::Deposed { office: workload.office() };
@@ -255,7 +255,7 @@ impl Coordinator {
     }
 
     fn seen(&self) -> OfficeSeen {
-        let Some(cluster_state) = self.mirror.cluster_state() else { return OfficeSeen::NoPicture };
+        let Some(cluster_state) = self.mirror.cluster_state() else { return OfficeSeen::NoClusterState };
         let Some(record) = &cluster_state.office else { return OfficeSeen::Vacant };
         // While our session is doubtful we keep the office that we have, and win no other.
         let session = match (&self.role, self.session) {
@@ -283,7 +283,7 @@ impl Coordinator {
                 Term::Retired { session, asked: Some(now) }
             }
             (retired @ Term::Retired { .. }, _) => retired,
-            (role, OfficeSeen::NoPicture) => role,
+            (role, OfficeSeen::NoClusterState) => role,
             (Term::InOffice(workload), OfficeSeen::Ours(office)) if workload.office() == office => {
                 Term::InOffice(workload)
             }
@@ -349,15 +349,15 @@ impl fmt::Display for Effect {
     }
 }
 
-impl fmt::Display for Role {
+impl fmt::Display for OfficeRole {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Role::Standby => "standby",
-            Role::Candidate => "candidate",
-            Role::CatchingUp => "catching up",
-            Role::Active => "active",
-            Role::Deposed => "deposed",
-            Role::Retired => "retired",
+            OfficeRole::Standby => "standby",
+            OfficeRole::Candidate => "candidate",
+            OfficeRole::CatchingUp => "catching up",
+            OfficeRole::Active => "active",
+            OfficeRole::Deposed => "deposed",
+            OfficeRole::Retired => "retired",
         })
     }
 }

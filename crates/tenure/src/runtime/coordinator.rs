@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use tenure_connect::world::World;
 use tenure_core::{
     cluster_state::Fact,
-    coordinator::{Coordinator, Effect, Input, Role, Settings},
+    coordinator::{Coordinator, Effect, Input, OfficeRole, Settings},
     id::NodeName,
     mirror::WatchEvent,
     moment::Moment,
@@ -36,7 +36,7 @@ const SAY_EVERY: Duration = Duration::from_secs(1);
 pub struct CoordinatorHandle {
     world: Arc<dyn Process>,
     inputs: mpsc::UnboundedSender<Input>,
-    post: watch::Receiver<Role>,
+    post: watch::Receiver<OfficeRole>,
 }
 
 impl CoordinatorHandle {
@@ -44,12 +44,12 @@ impl CoordinatorHandle {
     pub async fn resign(&self) {
         drop(self.inputs.send(Input::Resign));
         let mut post = self.post.clone();
-        let retired = post.wait_for(|post| *post == Role::Retired);
+        let retired = post.wait_for(|post| *post == OfficeRole::Retired);
         drop((&*self.world as &dyn World).within(COMMIT_PATIENCE, retired).await);
     }
 
     /// What it is now.
-    pub fn post(&self) -> Role {
+    pub fn post(&self) -> OfficeRole {
         *self.post.borrow()
     }
 }
@@ -65,7 +65,7 @@ pub fn start(
     told: mpsc::UnboundedReceiver<Vec<WatchEvent<Fact>>>,
 ) -> CoordinatorHandle {
     let (inputs, inputs_in) = mpsc::unbounded_channel();
-    let (post_out, post) = watch::channel(Role::Standby);
+    let (post_out, post) = watch::channel(OfficeRole::Standby);
     let shell = Shell {
         world: Arc::clone(&world),
         policy: settings.policy.clone(),
@@ -93,7 +93,7 @@ struct Shell {
     node: NodeHandle,
     read_model: ReadModel,
     answers: mpsc::UnboundedSender<Input>,
-    post: watch::Sender<Role>,
+    post: watch::Sender<OfficeRole>,
     said: Moment,
     trade_every: Duration,
     /// When this round began, and the counters then.
@@ -139,7 +139,7 @@ impl Shell {
     /// Rounds begin with the office, so an election brings no trade forward.
     fn measure(&mut self) {
         let now = self.world.now();
-        if self.machine.post() != Role::Active {
+        if self.machine.post() != OfficeRole::Active {
             self.round = None;
         } else if self.round.as_ref().is_none_or(|(began, _)| now.since(*began) >= self.trade_every) {
             let sample = self.read_model.snapshot().statuses().sample(now);
@@ -173,7 +173,7 @@ impl Shell {
                 self.commit(vec![plans::resign(&office)], move |committed| {
                     // Else the machine asks again until the office is not ours any more.
                     if let Committed::Done(_) | Committed::Refused(_) = committed {
-                        post.send_replace(Role::Retired);
+                        post.send_replace(OfficeRole::Retired);
                     }
                     None
                 });
@@ -210,8 +210,8 @@ impl Shell {
         let post = self.machine.post();
         let was = *self.post.borrow();
         // A retirement with an office to give up shows when that is written.
-        let resigning = post == Role::Retired && matches!(was, Role::Active | Role::CatchingUp);
-        if post != was && was != Role::Retired && !resigning {
+        let resigning = post == OfficeRole::Retired && matches!(was, OfficeRole::Active | OfficeRole::CatchingUp);
+        if post != was && was != OfficeRole::Retired && !resigning {
             info!(%post, "coordinator");
             self.post.send_replace(post);
         }

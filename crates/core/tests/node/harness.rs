@@ -1,4 +1,4 @@
-//! A node machine on a desk, and somebody who plays the world to it.
+//! A node machine in a harness, and somebody who plays the world to it.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -27,7 +27,7 @@ enum Renewals {
 }
 
 /// See the module's head.
-pub(crate) struct Desk {
+pub(crate) struct Harness {
     now: Moment,
     machine: NodeMachine,
     revision: u64,
@@ -52,11 +52,11 @@ struct Asked {
     commits: Option<Revision>,
 }
 
-impl Default for Desk {
-    fn default() -> Desk {
+impl Default for Harness {
+    fn default() -> Harness {
         let setup =
             Setup { name: node("n1"), timing: Timing::default(), starts_per_second: 500, dice: Dice::from_seed(1) };
-        Desk {
+        Harness {
             now: Moment(0),
             machine: NodeMachine::new(setup),
             revision: 0,
@@ -72,7 +72,7 @@ impl Default for Desk {
     }
 }
 
-impl Desk {
+impl Harness {
     pub(crate) fn take_said(&mut self) -> Vec<String> {
         shortened(std::mem::take(&mut self.said))
     }
