@@ -5,7 +5,7 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 use openraft::SnapshotPolicy;
 
 use crate::{
-    datagram::AppDoor,
+    datagram::AppInlet,
     error::EngineError,
     fatal::FatalHook,
     filesystem::{Drive, System},
@@ -41,7 +41,7 @@ pub struct EngineConfig {
     /// What happens when the process must not go on.
     pub fatal: FatalHook,
     /// Where the application's frames go; without it they are not taken.
-    pub app: Option<AppDoor>,
+    pub app: Option<AppInlet>,
     /// Where the data directory lies.
     pub drive: Arc<dyn Drive>,
     /// How the log reaches its bytes.

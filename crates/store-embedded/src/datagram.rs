@@ -24,7 +24,7 @@ pub struct AppInbox(mpsc::Receiver<Incoming>);
 
 /// The server's end of an inbox; goes into its configuration.
 #[derive(Clone, Debug)]
-pub struct AppDoor(mpsc::Sender<Incoming>);
+pub struct AppInlet(mpsc::Sender<Incoming>);
 
 /// What comes over a connection.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -48,9 +48,9 @@ static LINES: AtomicU64 = AtomicU64::new(0);
 impl AppInbox {
     /// An inbox in which at most `capacity` frames wait. When it is full the senders wait, and drop
     /// their oldest frames.
-    pub fn new(capacity: usize) -> (AppDoor, AppInbox) {
-        let (door, inbox) = mpsc::channel(capacity.max(1));
-        (AppDoor(door), AppInbox(inbox))
+    pub fn new(capacity: usize) -> (AppInlet, AppInbox) {
+        let (inlet, inbox) = mpsc::channel(capacity.max(1));
+        (AppInlet(inlet), AppInbox(inbox))
     }
 
     /// The next frame, or the end of a connection, which comes after all its frames; `None` when the server has
@@ -60,7 +60,7 @@ impl AppInbox {
     }
 }
 
-impl AppDoor {
+impl AppInlet {
     pub(crate) async fn take(self, mut stream: Box<dyn Stream>) -> std::io::Result<()> {
         let line = LINES.fetch_add(1, Ordering::Relaxed);
         let ended = loop {

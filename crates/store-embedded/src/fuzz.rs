@@ -1,4 +1,4 @@
-//! A door for fuzzing, and for nothing else: the decoders of bytes that come from a disk or from
+//! An entry point for fuzzing, and for nothing else: the decoders of bytes that come from a disk or from
 //! another process, as plain functions over bytes. What they decode to is nobody's business outside,
 //! so it comes back encoded again.
 

@@ -1,5 +1,5 @@
 //! The peer port of a server whose store is kept elsewhere, in a database for instance: the same words as at the
-//! door of an embedded one, over any store.
+//! listener of an embedded one, over any store.
 
 use std::{collections::BTreeMap, fmt, future::pending, io, sync::Arc};
 
@@ -8,7 +8,7 @@ use tokio::{sync::watch, task::JoinHandle};
 
 use crate::{
     accept::accept,
-    datagram::AppDoor,
+    datagram::AppInlet,
     feed,
     handshake::{self, Channel, Host},
     notifier, rpc,
@@ -31,7 +31,7 @@ pub struct Gate {
     /// All servers there are, this one too: their names by their addresses. Asked for each status.
     pub servers: Box<dyn Fn() -> BTreeMap<String, String> + Send + Sync>,
     /// Where the application's frames go.
-    pub app: AppDoor,
+    pub app: AppInlet,
     /// Called whenever another server has said that there is more to read ([`Notifier`](crate::Notifier)). It has to
     /// return at once.
     pub more: Box<dyn Fn() + Send + Sync>,

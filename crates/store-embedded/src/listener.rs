@@ -5,7 +5,7 @@ use std::{io, sync::Arc};
 use crate::{
     accept::accept,
     core::Core,
-    datagram::AppDoor,
+    datagram::AppInlet,
     feed,
     handshake::{self, Channel, Host},
     net, rpc,
@@ -17,7 +17,7 @@ use crate::{
 #[derive(Clone)]
 pub(crate) struct Listening {
     pub(crate) core: Arc<Core>,
-    pub(crate) app: Option<AppDoor>,
+    pub(crate) app: Option<AppInlet>,
 }
 
 impl Listening {

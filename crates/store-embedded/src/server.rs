@@ -12,7 +12,7 @@ use crate::{
     wire::{Answer, Ask, Request},
 };
 
-/// A door to the store, in the server's own process.
+/// A handle to the store, in the server's own process.
 pub(crate) struct Server(pub(crate) Arc<Core>);
 
 impl Server {

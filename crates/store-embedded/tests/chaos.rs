@@ -50,9 +50,9 @@ async fn every_answer_given_in_a_storm_turns_out_to_be_true() {
     let cluster = Cluster::of(3).await;
     let addrs: Vec<String> = cluster.servers.iter().map(|server| server.addr().to_owned()).collect();
     let remote = Remote::connect_by(cluster.network.at("client"), addrs.clone(), RaftTiming::default());
-    let doors: Vec<Arc<dyn Store>> = vec![cluster.store(0), cluster.store(1), cluster.store(2), Arc::new(remote)];
+    let handles: Vec<Arc<dyn Store>> = vec![cluster.store(0), cluster.store(1), cluster.store(2), Arc::new(remote)];
     let over = Arc::new(AtomicBool::new(false));
-    let clients: Vec<_> = doors
+    let clients: Vec<_> = handles
         .into_iter()
         .enumerate()
         .map(|(n, store)| {

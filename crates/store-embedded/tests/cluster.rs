@@ -384,8 +384,8 @@ async fn news_arrive_in_order_and_the_oldest_are_dropped_while_nobody_listens() 
     let addr = support::free_addr();
     let sender = AppSender::connect(Arc::new(TcpTransport), addr.clone(), 4, || ());
     (0..10u8).for_each(|n| sender.send(vec![n]));
-    let (door, mut inbox) = AppInbox::new(16);
-    let config = EngineConfig { app: Some(door), ..EngineConfig::new(dir.path().join("data"), "one", addr) };
+    let (inlet, mut inbox) = AppInbox::new(16);
+    let config = EngineConfig { app: Some(inlet), ..EngineConfig::new(dir.path().join("data"), "one", addr) };
     let server = Embedded::start(config).await.expect("it starts");
     let mut heard = Vec::new();
     while heard.last() != Some(&9) {
@@ -407,9 +407,9 @@ async fn the_end_of_a_connection_is_told_after_its_frames_and_a_new_one_is_opene
     let sender =
         AppSender::connect(Arc::new(TcpTransport), addr.clone(), 4, move || opened.send(()).expect("somebody counts"));
     for life in 0..2 {
-        let (door, mut inbox) = AppInbox::new(16);
+        let (inlet, mut inbox) = AppInbox::new(16);
         let config =
-            EngineConfig { app: Some(door), ..EngineConfig::new(dir.path().join("data"), "one", addr.clone()) };
+            EngineConfig { app: Some(inlet), ..EngineConfig::new(dir.path().join("data"), "one", addr.clone()) };
         let server = Embedded::start(config).await.expect("it starts");
         let mut next = async || tokio::time::timeout(support::PATIENCE, inbox.next()).await.expect("in time");
         tokio::time::timeout(support::PATIENCE, openings.recv()).await.expect("in time").expect("a connection");

@@ -10,7 +10,7 @@ use tenure_store_embedded::{OpenGate, RaftTiming, Remote};
 mod support;
 use support::{Cluster, Network, gated::Gated};
 
-/// A cluster, seen through two doors.
+/// A cluster, seen through two handles.
 struct ClusterBench {
     cluster: Cluster,
     store: Arc<dyn Store>,
@@ -55,7 +55,7 @@ impl Bench for ClusterBench {
         Arc::clone(&self.store)
     }
 
-    fn other_door(&self) -> Arc<dyn Store> {
+    fn other_handle(&self) -> Arc<dyn Store> {
         Arc::clone(&self.other)
     }
 
@@ -108,7 +108,7 @@ impl Bench for GateBench {
         Arc::clone(&self.remote)
     }
 
-    fn other_door(&self) -> Arc<dyn Store> {
+    fn other_handle(&self) -> Arc<dyn Store> {
         Arc::new(self.gated.memory.clone())
     }
 

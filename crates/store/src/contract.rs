@@ -38,8 +38,8 @@ pub trait Bench: Send + Sync {
     /// The engine under judgement; always the same one.
     fn store(&self) -> Arc<dyn Store>;
 
-    /// Another door to the same data (another server, another connection), where there is one.
-    fn other_door(&self) -> Arc<dyn Store> {
+    /// Another handle to the same data (another server, another connection), where there is one.
+    fn other_handle(&self) -> Arc<dyn Store> {
         self.store()
     }
 

@@ -23,7 +23,7 @@
 //!
 //! **Reads.**
 //! 4. A read is of one revision, which is not older than any commit, renewal or read answered
-//!    before it began, through any door of the store. Each entry comes once, in the order of the
+//!    before it began, through any handle to the store. Each entry comes once, in the order of the
 //!    keys' bytes, though prefixes overlap. The empty prefix covers all keys; no prefix, none.
 //!
 //! **Watches.**

@@ -57,10 +57,10 @@ impl Memory {
     }
 }
 
-/// One client at one door of the store.
+/// One client with one handle to the store.
 #[derive(Clone)]
 pub struct Client {
-    /// The door.
+    /// The handle.
     pub store: Arc<dyn Store>,
     /// What it writes the history with.
     pub pen: Pen,

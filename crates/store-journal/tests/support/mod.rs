@@ -140,7 +140,7 @@ impl Bench for Pair {
         Arc::new(self.here.clone())
     }
 
-    fn other_door(&self) -> Arc<dyn Store> {
+    fn other_handle(&self) -> Arc<dyn Store> {
         Arc::new(self.there.clone())
     }
 

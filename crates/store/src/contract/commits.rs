@@ -90,7 +90,7 @@ pub async fn a_life_of_a_key_survives_rewrites_and_ends_with_the_key(bench: &dyn
 /// Of commits that race for one key, each guarded by its absence, one is done and the others are
 /// refused.
 pub async fn of_racing_guarded_commits_exactly_one_wins(bench: &dyn Bench) {
-    let (here, there) = (bench.store(), bench.other_door());
+    let (here, there) = (bench.store(), bench.other_handle());
     let absent = Guard::Absent(key("prize"));
     let bid = |n: u8| Txn::new().guard(absent.clone()).put("prize", [n]);
     let answers = join_all((0..16).map(|n| if n % 2 == 0 { here.commit(bid(n)) } else { there.commit(bid(n)) })).await;

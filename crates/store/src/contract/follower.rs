@@ -7,7 +7,7 @@ use futures_util::future::{Either, select};
 use super::{Bench, PATIENCE, STEP, keys};
 use crate::{Change, Entry, Key, Revision, Watch, prefixes::Prefixes};
 
-/// Keeps a picture of some prefixes by a watch, opens the watch again when it ends, and checks
+/// Keeps an image of some prefixes by a watch, opens the watch again when it ends, and checks
 /// every word of it: order, bounds, and that nothing comes twice.
 pub(super) struct Follower<'b> {
     bench: &'b dyn Bench,
@@ -16,7 +16,7 @@ pub(super) struct Follower<'b> {
     /// Up to where everything was heard: where a next watch goes on.
     seen: Option<Revision>,
     loading: Option<BTreeMap<Key, Entry>>,
-    picture: BTreeMap<Key, Entry>,
+    image: BTreeMap<Key, Entry>,
     heard: Vec<Change>,
 }
 
@@ -24,8 +24,8 @@ impl<'b> Follower<'b> {
     pub(super) async fn open(bench: &'b dyn Bench, prefixes: &[&str], from: Option<Revision>) -> Follower<'b> {
         let prefixes = keys(prefixes);
         let watch = open(bench, &prefixes, from).await;
-        let (loading, picture, heard) = (None, BTreeMap::new(), Vec::new());
-        Follower { bench, prefixes, watch, seen: from, loading, picture, heard }
+        let (loading, image, heard) = (None, BTreeMap::new(), Vec::new());
+        Follower { bench, prefixes, watch, seen: from, loading, image, heard }
     }
 
     /// Everything heard since the last call, as soon as all up to that revision was heard.
@@ -47,8 +47,8 @@ impl<'b> Follower<'b> {
     }
 
     /// The entries as far as they were heard of, in key order.
-    pub(super) fn picture(&self) -> Vec<Entry> {
-        self.picture.values().cloned().collect()
+    pub(super) fn image(&self) -> Vec<Entry> {
+        self.image.values().cloned().collect()
     }
 
     async fn step(&mut self) {
@@ -89,11 +89,11 @@ impl<'b> Follower<'b> {
                 assert_eq!(listed.insert(entry.key.clone(), entry.clone()), None, "listed twice");
             }
             Change::Ready(at) => {
-                self.picture = self.loading.take().expect("a list ends after its begin");
+                self.image = self.loading.take().expect("a list ends after its begin");
                 self.seen = Some(*at);
             }
-            Change::Put(entry) => drop(self.picture.insert(entry.key.clone(), entry.clone())),
-            Change::Gone(key, _) => drop(self.picture.remove(key)),
+            Change::Put(entry) => drop(self.image.insert(entry.key.clone(), entry.clone())),
+            Change::Gone(key, _) => drop(self.image.remove(key)),
             Change::At(at) => self.seen = Some(*at),
         }
         self.heard.push(change);

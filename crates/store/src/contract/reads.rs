@@ -5,9 +5,9 @@ use futures_util::future::join;
 use super::{Bench, done, keys, let_others_run, put, read};
 use crate::Txn;
 
-/// A read that begins after a commit was acknowledged sees it, through whichever door.
+/// A read that begins after a commit was acknowledged sees it, through whichever handle.
 pub async fn a_read_sees_every_acknowledged_commit(bench: &dyn Bench) {
-    let (here, there) = (bench.store(), bench.other_door());
+    let (here, there) = (bench.store(), bench.other_handle());
     for n in 0..32u8 {
         let (writer, reader) = if n % 2 == 0 { (&here, &there) } else { (&there, &here) };
         let at = done(writer.commit(Txn::new().put("a", [n])).await);
@@ -20,7 +20,7 @@ pub async fn a_read_sees_every_acknowledged_commit(bench: &dyn Bench) {
 /// Several prefixes are read as of one moment: two keys that are only written together are never
 /// seen apart.
 pub async fn a_read_of_several_prefixes_is_of_one_revision(bench: &dyn Bench) {
-    let (writer, reader) = (bench.store(), bench.other_door());
+    let (writer, reader) = (bench.store(), bench.other_handle());
     done(writer.commit(Txn::new().put("left/x", [0]).put("right/x", [0])).await);
     let write = async {
         for n in 1..64u8 {

@@ -12,21 +12,21 @@ pub async fn a_watch_without_a_start_begins_with_a_list(bench: &dyn Bench) {
     put(bench, "b/1", "1").await;
     let mut follower = Follower::open(bench, &["a/", "c/"], None).await;
     follower.list().await;
-    assert_eq!(follower.picture(), read(bench, &["a/", "c/"]).await.entries);
+    assert_eq!(follower.image(), read(bench, &["a/", "c/"]).await.entries);
     put(bench, "c/1", "1").await;
     let at = delete(bench, "a/1").await;
     follower.until(at).await;
-    assert_eq!(follower.picture(), read(bench, &["a/", "c/"]).await.entries);
+    assert_eq!(follower.image(), read(bench, &["a/", "c/"]).await.entries);
 }
 
 /// The list is as fresh as a read: it holds what was acknowledged before it was asked for.
 pub async fn a_watch_list_holds_every_acknowledged_commit(bench: &dyn Bench) {
     for n in 0..16 {
-        let at = done(bench.other_door().commit(Txn::new().put("a", [n])).await);
+        let at = done(bench.other_handle().commit(Txn::new().put("a", [n])).await);
         let mut follower = Follower::open(bench, &["a"], None).await;
         let listed = follower.list().await;
         assert!(listed.last().and_then(Change::revision) >= Some(at), "{listed:?} after {at}");
-        assert_eq!(follower.picture().first().map(|entry| entry.value.to_vec()), Some(vec![n]));
+        assert_eq!(follower.image().first().map(|entry| entry.value.to_vec()), Some(vec![n]));
     }
 }
 
@@ -63,7 +63,7 @@ pub async fn a_watch_from_a_revision_skips_nothing_and_repeats_nothing(bench: &d
     let lasts = all.iter().filter(|change| change.key().is_some_and(|key| &**key == "a/last"));
     assert_eq!(lasts.filter_map(Change::revision).collect::<Vec<_>>(), written);
     let there = read(bench, &["a/"]).await.entries;
-    let mut replayed = patient.picture();
+    let mut replayed = patient.image();
     replayed.retain(|entry| entry.modified > start);
     assert_eq!(replayed, there.into_iter().filter(|entry| entry.modified > start).collect::<Vec<_>>());
 }
@@ -92,10 +92,10 @@ pub async fn a_watch_from_forgotten_history_begins_with_a_list(bench: &dyn Bench
     bench.compact().await;
     let mut follower = Follower::open(bench, &["a/"], Some(start)).await;
     follower.list().await;
-    assert_eq!(follower.picture(), read(bench, &["a/"]).await.entries);
+    assert_eq!(follower.image(), read(bench, &["a/"]).await.entries);
     let at = put(bench, "a/3", "1").await;
     follower.until(at).await;
-    assert_eq!(follower.picture(), read(bench, &["a/"]).await.entries);
+    assert_eq!(follower.image(), read(bench, &["a/"]).await.entries);
     // From what is still known it goes on without one.
     let mut other = Follower::open(bench, &["a/"], Some(now)).await;
     let heard = without_progress(other.until(at).await);
@@ -108,7 +108,7 @@ pub async fn a_watch_from_a_revision_that_never_was_begins_with_a_list(bench: &d
     let at = put(bench, "a/1", "1").await;
     let mut follower = Follower::open(bench, &["a/"], Some(Revision(at.0 + 1_000))).await;
     follower.list().await;
-    assert_eq!(follower.picture(), read(bench, &["a/"]).await.entries);
+    assert_eq!(follower.image(), read(bench, &["a/"]).await.entries);
 }
 
 /// A watch in whose prefixes nothing happens still learns how far the store has come.

@@ -1,4 +1,4 @@
-//! Random commands against a model so naive that it is plainly right: it keeps the whole picture
+//! Random commands against a model so naive that it is plainly right: it keeps the whole image
 //! of every revision, and nothing else.
 
 use std::collections::BTreeMap;
@@ -8,27 +8,27 @@ use proptest::{collection::vec, prelude::*, sample::select};
 use super::{Command, Reply, StoreState};
 use crate::{Change, Committed, Entry, Guard, Key, LeaseId, Op, Revision, Txn, Unavailable, prefixes::Prefixes};
 
-type Picture = BTreeMap<Key, Entry>;
+type Image = BTreeMap<Key, Entry>;
 
-/// Every picture there was, by revision, and which leases live.
+/// Every image there was, by revision, and which leases live.
 #[derive(Default)]
 struct Model {
-    pictures: Vec<Picture>,
+    images: Vec<Image>,
     leases: Vec<bool>,
     ids: u64,
 }
 
 impl Model {
     fn new() -> Model {
-        Model { pictures: vec![Picture::new()], ..Model::default() }
+        Model { images: vec![Image::new()], ..Model::default() }
     }
 
-    fn now(&self) -> &Picture {
-        self.pictures.last().expect("there is always the first picture")
+    fn now(&self) -> &Image {
+        self.images.last().expect("there is always the first image")
     }
 
     fn revision(&self) -> Revision {
-        Revision(self.pictures.len() as u64 - 1)
+        Revision(self.images.len() as u64 - 1)
     }
 
     fn lives(&self, lease: LeaseId) -> bool {
@@ -70,19 +70,19 @@ impl Model {
     }
 
     fn write(&mut self, ops: Vec<Op>) -> Committed {
-        let (mut picture, at) = (self.now().clone(), Revision(self.revision().0 + 1));
+        let (mut image, at) = (self.now().clone(), Revision(self.revision().0 + 1));
         let mut changed = false;
         for op in ops {
-            let before = picture.remove(op.key());
+            let before = image.remove(op.key());
             changed |= before.is_some();
             if let Op::Put(key, value, lease) = op {
                 let created = before.map_or(at, |entry| entry.created);
-                picture.insert(key.clone(), Entry { key, value, created, modified: at, lease });
+                image.insert(key.clone(), Entry { key, value, created, modified: at, lease });
                 changed = true;
             }
         }
         if changed {
-            self.pictures.push(picture);
+            self.images.push(image);
         }
         Committed::Done(self.revision())
     }
@@ -125,20 +125,20 @@ fn a_command() -> impl Strategy<Value = Command> {
     ]
 }
 
-/// As a reader would: from the picture at one revision, by the changes, to a later one.
-fn replay(mut picture: Picture, changes: Vec<Change>) -> Picture {
+/// As a reader would: from the image at one revision, by the changes, to a later one.
+fn replay(mut image: Image, changes: Vec<Change>) -> Image {
     for change in changes {
         match change {
-            Change::Put(entry) => drop(picture.insert(entry.key.clone(), entry)),
-            Change::Gone(key, _) => assert!(picture.remove(&key).is_some(), "{key} went, but was not there"),
+            Change::Put(entry) => drop(image.insert(entry.key.clone(), entry)),
+            Change::Gone(key, _) => assert!(image.remove(&key).is_some(), "{key} went, but was not there"),
             other => panic!("{other:?} is no change of a key"),
         }
     }
-    picture
+    image
 }
 
-fn seen_by(prefixes: &Prefixes, picture: &Picture) -> Picture {
-    prefixes.select(picture).map(|entry| (entry.key.clone(), entry.clone())).collect()
+fn seen_by(prefixes: &Prefixes, image: &Image) -> Image {
+    prefixes.select(image).map(|entry| (entry.key.clone(), entry.clone())).collect()
 }
 
 fn state_after(commands: &[Command]) -> StoreState {
@@ -165,13 +165,13 @@ proptest! {
     }
 
     #[test]
-    fn the_changes_since_any_revision_lead_from_its_picture_to_the_present_one(
+    fn the_changes_since_any_revision_lead_from_its_image_to_the_present_one(
         commands in vec(a_command(), 0..60), wanted in vec(a_key(), 0..4),
     ) {
         let (state, mut model, prefixes) = (state_after(&commands), Model::new(), Prefixes::new(wanted));
         commands.into_iter().for_each(|command| drop(model.apply(command)));
         let now = seen_by(&prefixes, model.now());
-        for (at, then) in model.pictures.iter().enumerate() {
+        for (at, then) in model.images.iter().enumerate() {
             let changes = state.changes_since(Revision(at as u64), &prefixes).expect("so short a history is kept");
             prop_assert!(changes.is_sorted_by_key(Change::revision));
             prop_assert!(changes.iter().all(|change| change.revision() > Some(Revision(at as u64))));

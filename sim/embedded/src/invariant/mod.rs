@@ -66,7 +66,7 @@ pub const ALL: [(&str, &str); 18] = [
     ("ids", ids::SENTENCE),
     ("voters", voters::SENTENCE),
     ("relief", relief::SENTENCE),
-    ("heals", "After the last fault, every door serves and all servers come to agree within the stated bound."),
+    ("heals", "After the last fault, every handle serves and all servers come to agree within the stated bound."),
     ("starts", "What a crash can explain is no damage: a server whose disk only crashed starts again."),
     ("syncs", "A write or a sync of the log that failed ends the process, which does nothing more to the disk."),
     (
