@@ -148,7 +148,7 @@ fn the_store_knows_no_word_of_ours() {
 }
 
 #[test]
-fn the_command_line_and_the_api_keep_to_their_doors() {
+fn the_command_line_and_the_api_keep_to_their_interfaces() {
     refuse(
         |path| path.starts_with("crates/tenure/src/cli/") && !path.ends_with("up.rs"),
         &[

@@ -45,7 +45,7 @@ const STATUSES: [(Ingested, StatusCode); 4] = [
     (Ingested::Busy, StatusCode::TOO_MANY_REQUESTS),
 ];
 
-struct Door {
+struct Endpoint {
     backend: Arc<dyn Backend>,
     settings: ApiSettings,
     uploads: Uploads,
@@ -55,10 +55,11 @@ struct Door {
 
 /// `/data/FLOW`. It asks for the flow's token and no other.
 pub(super) fn public(backend: Arc<dyn Backend>, settings: &ApiSettings) -> Router {
-    let door = Door { backend, settings: settings.clone(), uploads: Uploads::new(), neighbours: OnceLock::new() };
+    let endpoint =
+        Endpoint { backend, settings: settings.clone(), uploads: Uploads::new(), neighbours: OnceLock::new() };
     let only_post =
         async || Problem::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", "records are sent by POST");
-    Router::new().route("/data/{id}", post(take).fallback(only_post)).with_state(Arc::new(door))
+    Router::new().route("/data/{id}", post(take).fallback(only_post)).with_state(Arc::new(endpoint))
 }
 
 pub(super) fn between_nodes(settings: &ApiSettings) -> Router {
@@ -80,7 +81,7 @@ async fn take_here(
 }
 
 async fn take(
-    State(door): State<Arc<Door>>,
+    State(endpoint): State<Arc<Endpoint>>,
     Path(id): Path<FlowId>,
     headers: HeaderMap,
     body: Body,
@@ -97,24 +98,24 @@ async fn take(
             "send the records without compression",
         ));
     }
-    door.wait_for(&id).await?;
+    endpoint.wait_for(&id).await?;
     if body.size_hint().upper().is_some_and(|length| length <= UNCHECKED_MAX) {
-        return deliver(&door, &id, token, request::body(body).await?).await;
+        return deliver(&endpoint, &id, token, request::body(body).await?).await;
     }
-    deliver(&door, &id, token, Bytes::new()).await?;
-    let (body, _room) = door.uploads.read(&id, body).await?;
-    deliver(&door, &id, token, body).await
+    deliver(&endpoint, &id, token, Bytes::new()).await?;
+    let (body, _room) = endpoint.uploads.read(&id, body).await?;
+    deliver(&endpoint, &id, token, body).await
 }
 
 fn wrong_token() -> Problem {
     Problem::new(StatusCode::UNAUTHORIZED, "token_required", "send the flow's token as `Authorization: Bearer TOKEN`")
 }
 
-async fn deliver(door: &Door, id: &FlowId, token: &str, body: Bytes) -> Result<StatusCode, Problem> {
+async fn deliver(endpoint: &Endpoint, id: &FlowId, token: &str, body: Bytes) -> Result<StatusCode, Problem> {
     let until = Instant::now() + HOLDER_WITHIN;
     loop {
-        let became = match door.holder(id)? {
-            Some(holder) => tokio::time::timeout(STORED_WITHIN, door.hand_to(holder, id, token, body.clone()))
+        let became = match endpoint.holder(id)? {
+            Some(holder) => tokio::time::timeout(STORED_WITHIN, endpoint.hand_to(holder, id, token, body.clone()))
                 .await
                 .unwrap_or(Ingested::Unknown),
             None => Ingested::NotHere,
@@ -140,7 +141,7 @@ enum Holder {
     At(String),
 }
 
-impl Door {
+impl Endpoint {
     /// This server may hear of a flow a moment after its sender does.
     async fn wait_for(&self, id: &FlowId) -> Result<(), Problem> {
         let until = Instant::now() + HOLDER_WITHIN / 5;

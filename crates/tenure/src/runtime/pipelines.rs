@@ -158,7 +158,7 @@ impl Pipelines {
         &self.data
     }
 
-    /// The doors to sources and sinks.
+    /// Opens sources and sinks.
     pub fn connectors(&self) -> &Connectors {
         &self.connectors
     }

@@ -59,7 +59,7 @@ pub struct Reporter {
     dirty: BTreeSet<FlowId>,
     troubled: HashMap<FlowId, Code>,
     aside: HashMap<FlowId, Aside>,
-    seen: HashMap<FlowId, Seen>,
+    seen: HashMap<FlowId, LastCounters>,
 }
 
 /// How long after the latest bad record a flow still shows them as its reason.
@@ -72,7 +72,7 @@ struct Aside {
 }
 
 /// The counters of a flow at the last full push, to make rates of.
-struct Seen {
+struct LastCounters {
     gauge: Arc<Gauge>,
     at: Moment,
     bytes: u64,
@@ -261,7 +261,7 @@ impl Reporter {
         let (bytes, settled) = (gauge.bytes.load(Ordering::Relaxed), gauge.settled.load(Ordering::Relaxed));
         let (rejected, repeated) = (gauge.rejected.load(Ordering::Relaxed), gauge.repeated.load(Ordering::Relaxed));
         let unwanted = gauge.unwanted.load(Ordering::Relaxed);
-        let fresh = || Seen { gauge: Arc::clone(&gauge), at: now, bytes, settled, rates: (0.0, 0.0) };
+        let fresh = || LastCounters { gauge: Arc::clone(&gauge), at: now, bytes, settled, rates: (0.0, 0.0) };
         let seen = self.seen.entry(flow.clone()).or_insert_with(fresh);
         if !Arc::ptr_eq(&seen.gauge, &gauge) {
             *seen = fresh();

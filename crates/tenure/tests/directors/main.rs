@@ -53,14 +53,14 @@ async fn from_one_url_each_lists_three_and_asks_two_under_whatever_names() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_ad_is_relayed_between_two_that_are_cut_off_from_each_other() {
     let mut all = Federation::planned(3);
-    // The first and the third are known by doors that let nobody in but the second.
+    // The first and the third are known by filters that let nobody in but the second.
     for n in [0, 2] {
         let (http, behind, second) = (all.http.clone(), format!("{}/v1/sync", all.urls[n]), all.urls[1].clone());
-        let door = move |question: String| {
+        let filter = move |question: String| {
             let call = question.contains(&second).then(|| http.post(&behind).body(question).send());
             async { async { call?.await.ok()?.bytes().await.ok() }.await.ok_or(StatusCode::BAD_GATEWAY) }
         };
-        all.set(n, "TENURE_ADVERTISE", serve(Router::new().fallback(door)).await);
+        all.set(n, "TENURE_ADVERTISE", serve(Router::new().fallback(filter)).await);
     }
     (0..3).for_each(|n| all.set(n, "TENURE_DIRECTORS", all.urls[1].clone()));
     let all = all.started().await;

@@ -34,7 +34,7 @@ impl Partner {
     pub(crate) async fn at(host: &str) -> Partner {
         let listener = TcpListener::bind((host, 0)).await.unwrap();
         let partner = Partner { url: format!("http://{}", listener.local_addr().unwrap()), book: Arc::default() };
-        let (book, door) = (Arc::clone(&partner.book), Arc::clone(&partner.book));
+        let (book, counted) = (Arc::clone(&partner.book), Arc::clone(&partner.book));
         let take = move |uri: Uri, headers: HeaderMap, body: String| async move {
             let (mut book, path) = (book.lock().unwrap(), &uri.path()[1..]);
             book.posts.entry(path.to_owned()).or_default().push((headers, body));
@@ -43,7 +43,7 @@ impl Partner {
                 [("location", "/elsewhere")],
             )
         };
-        let listener = listener.tap_io(move |_| door.lock().unwrap().connections += 1);
+        let listener = listener.tap_io(move |_| counted.lock().unwrap().connections += 1);
         tokio::spawn(
             axum::serve(listener, Router::new().fallback(take).layer(DefaultBodyLimit::disable())).into_future(),
         );

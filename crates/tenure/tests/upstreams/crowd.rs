@@ -24,12 +24,12 @@ use crate::{
 };
 
 /// Eight a second, and bursts of twenty.
-struct Door {
+struct Bucket {
     tokens: f64,
     at: Instant,
 }
 
-impl Door {
+impl Bucket {
     fn lets_in(&mut self) -> bool {
         let now = Instant::now();
         self.tokens = (self.tokens + (now - self.at).as_secs_f64() * 8.0).min(20.0);
@@ -42,7 +42,7 @@ impl Door {
 
 #[derive(Clone)]
 struct Host {
-    door: Arc<Mutex<Door>>,
+    bucket: Arc<Mutex<Bucket>>,
     /// Lets everybody in until then.
     is_strict: Arc<AtomicBool>,
     refused: Arc<AtomicU64>,
@@ -53,14 +53,14 @@ struct Host {
 
 impl Host {
     async fn open() -> (u16, Host) {
-        let door = Arc::new(Mutex::new(Door { tokens: 20.0, at: Instant::now() }));
+        let bucket = Arc::new(Mutex::new(Bucket { tokens: 20.0, at: Instant::now() }));
         let closing = watch::Sender::new(());
-        let host = Host { door, is_strict: Arc::default(), refused: Arc::default(), open: Arc::default(), closing };
+        let host = Host { bucket, is_strict: Arc::default(), refused: Arc::default(), open: Arc::default(), closing };
         let held = host.clone();
         let (port, _) = open(move |mut stream, _| {
             let host = host.clone();
             async move {
-                if host.is_strict.load(Ordering::Relaxed) && !host.door.lock().expect("nobody panicked").lets_in() {
+                if host.is_strict.load(Ordering::Relaxed) && !host.bucket.lock().expect("nobody panicked").lets_in() {
                     host.refused.fetch_add(1, Ordering::Relaxed);
                     let _asked = stream.read(&mut [0; 1024]).await?;
                     stream.write_all(b"HTTP/1.1 429 Too Many Requests\r\nContent-Length: 0\r\n\r\n").await?;

@@ -1,4 +1,4 @@
-//! Data Plane Signaling: the door for control planes of dataspaces, and the one for other participants' data.
+//! Data Plane Signaling: the endpoint for control planes of dataspaces, and the one for other participants' data.
 //!
 //! A control plane takes every answer but 2xx as final, and repeats only what got none. So where another API would say
 //! 503, this one closes the connection.
