@@ -1,4 +1,4 @@
-//! One process's doors to the databases: the product's group committer, with writers that speak to
+//! One process's handles to the databases: the product's group committer, with writers that speak to
 //! the modelled servers through the network.
 
 use std::{
@@ -212,7 +212,7 @@ impl Payload for Rows {
 }
 
 impl SimSinks {
-    /// Doors to these databases, and to standard output.
+    /// Handles to these databases, and to standard output.
     pub fn new(line: &Line, world: &Arc<dyn World>, databases: &[Database], paper: &Paper, dice: &Dice) -> SimSinks {
         let hub = |(number, database): (usize, &Database)| {
             let (answers, answered) = mpsc::unbounded_channel();
@@ -424,7 +424,7 @@ impl SinkOpener for SimSinks {
         let backend = match &spec.sink {
             Sink::Stdout(_) | Sink::Http(_) => Ok(Arc::new(self.terminal.clone()) as Arc<dyn FlowSink>),
             Sink::Postgres(_) | Sink::Sqlite(_) | Sink::MongoDb(_) => {
-                self.hub(&spec).map(|hub| Arc::new(Door { hub }) as Arc<dyn FlowSink>)
+                self.hub(&spec).map(|hub| Arc::new(SinkHandle { hub }) as Arc<dyn FlowSink>)
             }
         };
         Box::pin(ready(backend))
@@ -453,13 +453,13 @@ impl SinkOpener for SimSinks {
     }
 }
 
-/// One flow's door.
-struct Door {
+/// One flow's handle.
+struct SinkHandle {
     hub: Arc<Hub>,
 }
 
-impl Door {
-    /// As the product's desk does, but each flow by itself.
+impl SinkHandle {
+    /// As the product's claimer does, but each flow by itself.
     fn raise(&self, grant: &Grant, runs: bool) -> BoxFuture<'static, Result<Claimed, ClaimError>> {
         let (shared, grant) = (Arc::clone(&self.hub.shared), grant.clone());
         Box::pin(async move {
@@ -506,7 +506,7 @@ async fn claim(shared: &Arc<Shared>, grant: &Grant, patience: Duration) -> Optio
     answer
 }
 
-impl FlowSink for Door {
+impl FlowSink for SinkHandle {
     fn claim(&self, grant: &Grant) -> BoxFuture<'static, Result<Claimed, ClaimError>> {
         self.raise(grant, true)
     }

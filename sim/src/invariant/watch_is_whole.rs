@@ -60,7 +60,7 @@ impl Invariant for WatchIsWhole {
             }
             Event::Shown { at, records } if self.truth.is_known() => {
                 let held = self.truth.at(*at, &cluster_state_prefixes()).into_iter().collect();
-                same(records.clone(), held).map_err(|why| format!("in a server's picture @{at} {why}"))?;
+                same(records.clone(), held).map_err(|why| format!("in a server's cluster state @{at} {why}"))?;
             }
             _ => (),
         }
