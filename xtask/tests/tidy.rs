@@ -32,9 +32,16 @@ fn walk(dir: &Path, found: &mut Vec<PathBuf>) {
     }
 }
 
-/// The part of a file above its unit tests.
+/// The part of a file above its unit tests. A test module in a file of its own may be declared anywhere.
 fn product(text: &str) -> &str {
-    text.split("#[cfg(test)]").next().unwrap_or(text)
+    let opens_a_module = |at: &usize| text[*at..].lines().nth(1).is_some_and(|line| line.ends_with("mod tests {"));
+    text.match_indices("#[cfg(test)]").map(|(at, _)| at).find(opens_a_module).map_or(text, |at| &text[..at])
+}
+
+#[test]
+fn code_below_the_declaration_of_a_test_module_is_looked_at() {
+    let code = "#[cfg(test)]\nmod tests;\nfn f() {}\n";
+    assert_eq!(product(&format!("{code}#[cfg(test)]\nmod tests {{\n}}")), code);
 }
 
 fn refuse(within: impl Fn(&str) -> bool, words: &[(&str, &str)]) {
@@ -194,6 +201,18 @@ fn one_type_name_says_one_thing() {
     let several: Vec<_> = found.into_iter().filter(|(_, paths)| paths.len() > 1).collect();
     let names: Vec<&str> = several.iter().map(|(name, _)| name.as_str()).collect();
     assert_eq!(names, SHARED.map(|(name, _)| name), "{several:#?}");
+}
+
+#[test]
+fn no_type_is_named_by_a_metaphor() {
+    refuse(
+        |path| !path.starts_with("xtask/"),
+        &[
+            ("Door", "say handle, endpoint or backend"),
+            ("Desk", "say what it does"),
+            ("Picture", "say cluster state, snapshot or image"),
+        ],
+    );
 }
 
 #[test]
