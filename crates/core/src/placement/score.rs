@@ -16,7 +16,9 @@ pub(crate) struct Score {
 impl Score {
     /// True if a flow may leave its node for that one only to even out weight: what comes before weight must not suffer.
     pub(crate) fn may_go_to(self, other: Score) -> bool {
-        // Who is in no group counts none, not even itself.
-        other.group < self.group.max(1)
+        // Named one by one, so that a new rule has to be decided here, too.
+        let Score { group, load: _, node: _ } = self;
+        // A flow without a group counts none, not even itself.
+        other.group < group.max(1)
     }
 }
