@@ -23,17 +23,27 @@ const PLANNED_MAX: usize = 1_000_000;
 
 /// The trades of this round: at most one for each node, two moves each. Only for a cluster at rest.
 pub fn relieve(input: &PlacementInput, measured: &Measured, policy: &Policy) -> Vec<Move> {
+    relieve_within(1 + PLANNED_MAX / input.flows.len().max(1), input, measured, policy)
+}
+
+/// The busy nodes share so many runs of the planner; what one does not use is left to the next.
+fn relieve_within(mut plans: usize, input: &PlacementInput, measured: &Measured, policy: &Policy) -> Vec<Move> {
     let Some(mut traders) = traders(input, measured).filter(|_| policy.rebalance) else { return Vec::new() };
     traders.sort_by_key(|trader| (trader.busy(), Reverse(trader.node)));
-    let (mut after, mut moves, mut plans) = (input.clone(), Vec::new(), 0..=PLANNED_MAX / input.flows.len().max(1));
+    let (mut after, mut moves) = (input.clone(), Vec::new());
     while let Some(busy) = traders.pop_if(|trader| trader.busy() >= BUSY) {
         let helpers = traders.iter().take_while(|helper| helper.busy() + GAP <= busy.busy()).enumerate();
         let helpers =
             helpers.filter(|(_, helper)| helper.flows.iter().any(|it| may_run(input, it.flow, busy.node))).take(ASKED);
         let trades =
             helpers.flat_map(|(at, helper)| busy.trades(helper, input).take(TRIES).map(move |flows| (at, flows)));
-        let found = trades.zip(&mut plans).find(|((_, flows), _)| leaves_nothing_to_do(&mut after, *flows, policy));
-        let Some(((at, [gives, takes]), _)) = found else { continue };
+        let waiting = traders.iter().filter(|trader| trader.busy() >= BUSY).count();
+        let share = (plans / (1 + waiting)).max(TRIES).min(plans);
+        let found = trades.take(share).find(|(_, flows)| {
+            plans -= 1;
+            leaves_nothing_to_do(&mut after, *flows, policy)
+        });
+        let Some((at, [gives, takes])) = found else { continue };
         let (busy, helper) = (&input.nodes[busy.node], &input.nodes[traders.remove(at).node]);
         moves.extend([(gives, busy, helper), (takes, helper, busy)].map(|(flow, from, to)| Move {
             flow: input.flows[flow].id.clone(),

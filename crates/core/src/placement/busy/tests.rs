@@ -158,6 +158,20 @@ fn a_helper_whose_trades_are_all_refused_does_not_hide_the_next() {
     assert_eq!(said(&input, &measured), ["f019: n0 -> n2 (trade, n0 was busy)", "f040: n2 -> n0 (trade, n0 was busy)"]);
 }
 
+#[test]
+fn a_node_whose_trades_are_all_refused_leaves_the_next_busy_one_its_share_of_the_round() {
+    let (mut input, measured) = world(&[&[45; 20], &[1; 20], &[2; 20], &[40; 20]]);
+    input.spreads = 20;
+    // The loud flows of n0 have siblings on both helpers that must stay there.
+    for flow in (0..60).filter(|flow| flow % 20 > 0) {
+        input.flows[flow].spread = Some(flow as u32 % 20);
+        input.flows[flow].location = Location::On { node: flow as u32 / 20, asked: flow >= 20 };
+    }
+    let first = |plans| relieve_within(plans, &input, &measured, &Policy::default()).first().map(ToString::to_string);
+    assert_eq!(first(2 * TRIES).as_deref(), Some("f079: n3 -> n1 (trade, n3 was busy)"));
+    assert_eq!(first(TRIES), None, "the round is spent");
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(300) })]
 
