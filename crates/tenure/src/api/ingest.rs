@@ -103,7 +103,7 @@ async fn take(
         return deliver(&endpoint, &id, token, request::body(body).await?).await;
     }
     deliver(&endpoint, &id, token, Bytes::new()).await?;
-    let (body, _room) = endpoint.uploads.read(&id, body).await?;
+    let body = endpoint.uploads.read(&id, body).await?;
     deliver(&endpoint, &id, token, body).await
 }
 

@@ -33,13 +33,25 @@ pub(super) struct Uploads {
 /// Of a flow's share, and of all. It is free again when this is dropped.
 type Room = [OwnedSemaphorePermit; 2];
 
+/// A body keeps its room for as long as it exists: it may wait for its flow after its sender has given up.
+struct Upload {
+    bytes: Bytes,
+    _room: Room,
+}
+
+impl AsRef<[u8]> for Upload {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
 impl Uploads {
     pub(super) fn new() -> Uploads {
         Uploads { all: Arc::new(Semaphore::new(IN_ALL * UPLOAD_MAX)), shares: Mutex::default() }
     }
 
     /// Reads a body once there is room for all that it may be.
-    pub(super) async fn read(&self, flow: &FlowId, body: Body) -> Result<(Bytes, Room), Problem> {
+    pub(super) async fn read(&self, flow: &FlowId, body: Body) -> Result<Bytes, Problem> {
         let most = body.size_hint().upper().unwrap_or(UPLOAD_MAX as u64);
         if most > UPLOAD_MAX as u64 {
             return Err(Problem::too_large(UPLOAD_MAX));
@@ -51,7 +63,7 @@ impl Uploads {
             |_| Problem::not_now("body_broken", "the body did not arrive within a minute; send smaller ones");
         let bytes = timeout(SENT_WITHIN, request::body_up_to(body, UPLOAD_MAX)).await.map_err(too_slow)??;
         room.iter_mut().for_each(|permit| drop(permit.split(permit.num_permits().saturating_sub(bytes.len()))));
-        Ok((bytes, room))
+        Ok(Bytes::from_owner(Upload { bytes, _room: room }))
     }
 
     async fn room(&self, flow: &FlowId, bytes: u32) -> Option<Room> {
@@ -90,7 +102,18 @@ mod tests {
     #[tokio::test]
     async fn a_body_keeps_only_the_room_that_it_needs_and_one_that_is_too_large_asks_for_none() {
         let (uploads, body) = (Uploads::new(), Body::from_stream(stream::iter([std::io::Result::Ok("row")])));
-        assert_eq!(uploads.read(&flow(0), body).await.unwrap().1.map(|permit| permit.num_permits()), [3, 3]);
+        let taken = || {
+            [
+                IN_ALL * UPLOAD_MAX - uploads.all.available_permits(),
+                OF_ONE_FLOW * UPLOAD_MAX - uploads.share(&flow(0)).available_permits(),
+            ]
+        };
+        let read = uploads.read(&flow(0), body).await.unwrap();
+        let queued = read.clone();
+        drop(read);
+        assert_eq!(taken(), [3, 3], "while a copy waits for its flow");
+        drop(queued);
+        assert_eq!(taken(), [0, 0]);
         assert_eq!(uploads.read(&flow(0), vec![0; 3 * UPLOAD_MAX].into()).await.unwrap_err().status, 413);
     }
 }
