@@ -76,7 +76,7 @@ fn explain(spec: &Spec) -> Explained {
     let promise = promise(spec.document());
     let strict = spec.on_lease_loss();
     let because = vec![
-        ("data", format!("{}\nbecause {}", promise.replay, replay_because(spec, promise))),
+        ("data", data(spec, promise)),
         ("stale holder", format!("{}\nbecause {}", promise.fencing, fencing_because(spec))),
         ("readers", readers(promise.one_reader).to_owned()),
         ("doubt", doubt(strict, spec, promise)),
@@ -129,10 +129,29 @@ fn pointer(spec: &Spec) -> Option<&str> {
     }
 }
 
+fn data(spec: &Spec, promise: Promise) -> String {
+    if spec.source.ingest.is_none() {
+        return format!("{}\nbecause {}", promise.replay, replay_because(spec, promise));
+    }
+    let (how_often, repeats) = match (promise.fencing, order(spec)) {
+        (Fencing::Enforced, PositionOrder::Increasing) => {
+            ("exactly once", "positions rise, so repeats are dropped; send one POST at a time")
+        }
+        (Fencing::Enforced, PositionOrder::Opaque) => {
+            ("at least once", "repeats are dropped only with `order: increasing`")
+        }
+        (Fencing::LeaseOnly, _) => ("at least once", "this sink keeps no position with its data, so repeats may pass"),
+    };
+    format!(
+        "{how_often}, if the sender repeats each POST until it gets 204\nbecause a POST is answered when the sink has its records; {repeats}"
+    )
+}
+
 fn replay_because(spec: &Spec, promise: Promise) -> String {
     match (pointer(spec), &spec.sink) {
-        _ if spec.source.ingest.is_some() => "a POST is answered when its records are stored; what its sender repeats is dropped with `order: increasing`, else stored again".to_owned(),
-        (Some(at), Sink::Http(_)) => format!("each record carries its position at {at:?}, and the cluster's store is told once a second how far the receiver is"),
+        (Some(at), Sink::Http(_)) => format!(
+            "each record carries its position at {at:?}, and the cluster's store is told once a second how far the receiver is"
+        ),
         (_, Sink::Stdout(_)) => {
             "the stdout sink keeps no position, so a new holder cannot know where the last one was".to_owned()
         }
@@ -329,5 +348,19 @@ mod tests {
         let text = said(SQLITE, SEQ, "{ tcp: { address: \"h:1\" }, readers: one }");
         assert!(plain(&text).contains("does not use {position}"), "{text}");
         assert!(plain(&text).contains("because the upstream takes one connection"), "{text}");
+    }
+
+    #[test]
+    fn what_is_posted_lands_exactly_once_only_in_a_database_and_with_rising_positions() {
+        let rising = "{ ndjson: { position: { at: /seq, order: increasing } } }";
+        for (sink, codec, how_often) in [
+            (SQLITE, rising, "exactly"),
+            (SQLITE, SEQ, "at least"),
+            ("{ stdout: {} }", rising, "at least"),
+            ("{ http: { url: \"https://h/\" } }", rising, "at least"),
+        ] {
+            let text = plain(&said(sink, codec, "{ ingest: { token: { env: T } } }"));
+            assert!(text.contains(&format!("data {how_often} once, if the sender repeats")), "{text}");
+        }
     }
 }
