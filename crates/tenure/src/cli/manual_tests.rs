@@ -81,7 +81,7 @@ fn every_command_in_a_sentence_is_there() {
 
 #[test]
 fn every_example_of_a_flow_is_one() {
-    let all = [examples("docs/flows.md", "yaml"), examples("docs/mongodb.md", "yaml")].concat();
+    let all = ["README.md", "docs/flows.md", "docs/mongodb.md"].map(|page| examples(page, "yaml")).concat();
     assert!(all.len() >= 3);
     for example in all {
         let read = Gathered::from_text("docs/flows.md", &example);
