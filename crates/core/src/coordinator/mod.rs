@@ -42,7 +42,7 @@ use crate::{
 const RESIGN_EVERY: Duration = Duration::from_millis(500);
 
 /// Names a commit until it is answered. Rises, and is never used twice by one machine.
-pub type BatchId = u64;
+pub type BatchNumber = u64;
 
 /// What the world tells the coordinator.
 #[derive(Clone, PartialEq, Debug)]
@@ -53,7 +53,7 @@ pub enum Input {
     /// at `Ready` and `At`, never between the changes of one commit.
     Watched(WatchEvent<Fact>),
     /// Answers a [`Effect::Commit`]. Each is answered exactly once.
-    Answer(BatchId, BatchResult),
+    Answer(BatchNumber, BatchResult),
     /// A round is over. What it measured counts once, and only where all is at rest.
     Measured(Measured),
     /// Give the office up and never ask for it again: this process is about to leave.
@@ -91,7 +91,7 @@ pub enum Effect {
     /// Write all of these or none, guarded by the office.
     Commit {
         /// To be named in the answer.
-        batch: BatchId,
+        batch: BatchNumber,
         /// The proof.
         office: Office,
         /// At most [`WRITES_PER_COMMIT`], of as many flows.
@@ -150,7 +150,7 @@ pub struct Coordinator {
     mirror: Mirror<ClusterState>,
     session: Option<SessionId>,
     role: Term,
-    batches: BatchId,
+    batches: BatchNumber,
 }
 
 impl Coordinator {
@@ -236,7 +236,7 @@ impl Coordinator {
         self.mirror.hear(event);
     }
 
-    fn answered(&mut self, now: Moment, batch: BatchId, answer: BatchResult) {
+    fn answered(&mut self, now: Moment, batch: BatchNumber, answer: BatchResult) {
         let Term::InOffice(workload) = &mut self.role else { return };
         if workload.answered(now, batch, answer, self.mirror.at()) == workload::AfterCommit::Deposed {
             self.role = Term::Deposed { office: workload.office() };

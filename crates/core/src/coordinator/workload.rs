@@ -7,7 +7,7 @@ use std::{
 };
 
 use super::{
-    BatchId, BatchResult, Office,
+    BatchNumber, BatchResult, Office,
     decide::{Inputs, decide, trades},
     settings::{Settings, WRITES_PER_COMMIT},
     write::{Action, RecordChange, Write},
@@ -37,7 +37,7 @@ pub(super) struct Workload {
     swept: Moment,
     queue: VecDeque<Write>,
     /// The flows of each commit that is under way.
-    flying: BTreeMap<BatchId, Vec<FlowId>>,
+    flying: BTreeMap<BatchNumber, Vec<FlowId>>,
     pending: BTreeMap<FlowId, Pending>,
     patience: Patience,
     fleet: Fleet,
@@ -227,7 +227,7 @@ impl Workload {
     pub(super) fn answered(
         &mut self,
         now: Moment,
-        batch: BatchId,
+        batch: BatchNumber,
         answer: BatchResult,
         at: Option<Revision>,
     ) -> AfterCommit {
@@ -357,7 +357,7 @@ impl Workload {
         self.refused.get(id).is_some_and(|refusals| refusals.count >= REFUSALS_MAX)
     }
 
-    pub(super) fn sent(&mut self, batch: BatchId, writes: &[Write]) {
+    pub(super) fn sent(&mut self, batch: BatchNumber, writes: &[Write]) {
         for write in writes {
             let (action, change) = (write.action, write.change.clone());
             let pending = Pending { action, change, shown: false, touched: false, until: Until::Answered };
