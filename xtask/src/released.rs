@@ -8,8 +8,26 @@ use crate::steps::{self, Failed, root, run_with};
 /// Where the tests look for it. Who has one already says so here.
 pub(crate) const VARIABLE: &str = "TENURE_RELEASED_PROGRAM";
 const COMMIT: &str = "e3270f691d0a2a20f458ba33c24551dce0f9dbe9";
-/// Its larger crates.
-const OWN: [&str; 4] = ["tenure", "tenure-core", "tenure-connect", "tenure-store-embedded"];
+/// Its larger crates, and the larger libraries that it uses with other features than we do.
+const UNSHARED: &[&str] = &[
+    "tenure",
+    "tenure-connect",
+    "tenure-core",
+    "tenure-store",
+    "tenure-store-embedded",
+    "axum",
+    "encoding_rs",
+    "h2",
+    "hyper-util",
+    "openraft",
+    "reqwest",
+    "rustls",
+    "serde-saphyr",
+    "time",
+    "tokio-postgres",
+    "tracing-subscriber",
+    "tungstenite",
+];
 
 /// Where it is, after it was built if need be.
 pub(crate) fn program() -> Result<String, Failed> {
@@ -52,12 +70,13 @@ fn unpack(source: &Path) -> Result<(), Failed> {
 }
 
 /// Beside what is built of this release, and chosen like it, so that the libraries are the same ones: a test has to be
-/// among what is built, and the smallest will do. Its own crates are not optimised: that takes a third of the time.
+/// among what is built, and the smallest will do. What is built for it alone is not optimised.
 fn build(program: &Path) -> Result<(), Failed> {
     let mut line = vec!["build", "--workspace", "--bin", "tenure", "--test", "tidy", "--locked"];
     line.extend(["--manifest-path", "target/released/source/Cargo.toml", "--target-dir", "target"]);
-    let plain = OWN.map(|own| ["opt-level=0", "debug=false"].map(|how| format!("profile.dev.package.{own}.{how}")));
-    line.extend(plain.iter().flatten().flat_map(|how| ["--config", how]));
+    let plain = |name| ["opt-level=0", "debug=false"].map(|how| format!("profile.dev.package.{name}.{how}"));
+    let plain: Vec<String> = UNSHARED.iter().flat_map(plain).collect();
+    line.extend(plain.iter().flat_map(|how| ["--config", how]));
     run_with("the first release", "cargo", &line, &[("CARGO_INCREMENTAL", "0")])?;
     let copy = program.with_extension("tmp");
     fs::copy(Path::new(root()).join("target/debug/tenure"), &copy).map_err(failed)?;
