@@ -212,7 +212,9 @@ impl Watcher {
                 Err(_) => return,
             },
             Some(KeyKind::Flow(flow)) => match decode::<Flow>(&entry.value) {
-                Ok(record) => Event::Wanted { flow, runs: record.desired == Desired::Run, wish: record.wish },
+                Ok(record) => {
+                    Event::Wanted { flow, runs: record.desired == Desired::Run, requested_node: record.requested_node }
+                }
                 Err(_) => return,
             },
             Some(KeyKind::Office) => match decode::<CoordinatorRecord>(&entry.value) {
@@ -239,7 +241,7 @@ impl Watcher {
                 self.0.record.put(Event::Office { by: None, at });
             }
             Some(KeyKind::Cordon(node)) => self.0.record.put(Event::Cordoned { node, cordon: None }),
-            Some(KeyKind::Flow(flow)) => self.0.record.put(Event::Wanted { flow, runs: false, wish: None }),
+            Some(KeyKind::Flow(flow)) => self.0.record.put(Event::Wanted { flow, runs: false, requested_node: None }),
             _ => (),
         }
     }

@@ -12,8 +12,8 @@ use tenure_core::{
     mirror::Absorb,
     moment::Moment,
     record::{
-        Assignment, ClusterRecord, Cordon, Desired, Flow, Form, InboxOrder, Node, Outcome, Phase, Purpose, StopRecord,
-        Why,
+        Assignment, ClusterRecord, Cordon, Desired, Flow, FormerDocument, InboxOrder, Node, Outcome, Phase, Purpose,
+        StopRecord, Why,
     },
     token::{Holder, Token},
 };
@@ -132,9 +132,9 @@ pub(crate) fn record_seeds() -> Vec<Vec<u8>> {
     let (n1, n2) = (NodeName::new("n1").expect("a name"), NodeName::new("n2").expect("a name"));
     let (session, at) = (SessionId(7), Revision(9));
     let flow = Flow {
-        wish: Some(n1.clone()),
+        requested_node: Some(n1.clone()),
         desired: Desired::Suspended,
-        earlier: vec![Form { document: document(), until: at }],
+        former_documents: vec![FormerDocument { document: document(), until: at }],
         ..Flow::new(document())
     };
     let node = Node {

@@ -11,16 +11,16 @@ use futures_util::future::BoxFuture;
 use tenure::{
     read_model::ReadModel,
     runtime::{
-        motions::{Heard, Neighbours},
+        failure_detector::{Heard, Neighbours},
         reporter::Push,
     },
     status::NodeReport,
 };
 use tenure_connect::world::World;
 use tenure_core::{
+    failure_detector::{Dialed, FailureReport},
     id::NodeName,
     moment::Dice,
-    motion::{Dialed, Motion},
     record::Node,
 };
 use tokio::sync::mpsc;
@@ -133,8 +133,8 @@ impl Neighbours for Here {
         })
     }
 
-    fn tell(&self, motion: &Motion) {
-        self.lines.tell_all(self.machine, self.pid, 1, |_| Heard::Found(motion.clone()));
+    fn tell(&self, failure: &FailureReport) {
+        self.lines.tell_all(self.machine, self.pid, 1, |_| Heard::Found(failure.clone()));
     }
 
     fn succeed(&self, _node: &Node) -> BoxFuture<'static, ()> {

@@ -333,7 +333,7 @@ impl SimStore {
             Some(KeyKind::Flow(flow)) => decode::<Flow>(&entry.value).ok().map(|record| Event::Wanted {
                 flow,
                 runs: record.desired == Desired::Run,
-                wish: record.wish,
+                requested_node: record.requested_node,
             }),
             _ => None,
         };
@@ -343,7 +343,9 @@ impl SimStore {
     fn note_word_gone(&self, key: &Key) {
         match keys::parse(key) {
             Some(KeyKind::Cordon(node)) => self.0.history.record(Event::Cordoned { node, cordon: None }),
-            Some(KeyKind::Flow(flow)) => self.0.history.record(Event::Wanted { flow, runs: false, wish: None }),
+            Some(KeyKind::Flow(flow)) => {
+                self.0.history.record(Event::Wanted { flow, runs: false, requested_node: None })
+            }
             _ => (),
         }
     }

@@ -44,7 +44,7 @@ pub enum Fact {
     /// Who has a flow.
     Assignment(FlowId, Option<Stored<Arc<Assignment>>>),
     /// How a flow ended.
-    Verdict(FlowId, Option<Stored<StopRecord>>),
+    StopRecord(FlowId, Option<Stored<StopRecord>>),
     /// Who is the coordinator.
     Office(Option<Stored<CoordinatorRecord>>),
     /// The cluster's own facts.
@@ -69,7 +69,7 @@ pub struct ClusterState {
     /// Who has what. Assignments outlive their flows.
     pub assignments: BTreeMap<FlowId, Stored<Arc<Assignment>>>,
     /// Durable outcomes, by flow.
-    pub verdicts: BTreeMap<FlowId, Stored<StopRecord>>,
+    pub stop_records: BTreeMap<FlowId, Stored<StopRecord>>,
     /// The coordinator.
     pub office: Option<Stored<CoordinatorRecord>>,
     /// The cluster's own facts.
@@ -100,7 +100,7 @@ impl ClusterState {
 
     /// True while the servers agree that the process of that very life is gone, and its lease still runs.
     pub fn is_suspected(&self, node: &NodeName, session: SessionId) -> bool {
-        self.life(node, session).is_some_and(|node| node.value.suspected)
+        self.incarnation(node, session).is_some_and(|node| node.value.suspected)
     }
 
     /// True while that node has the coordinator's office.
@@ -109,7 +109,7 @@ impl ClusterState {
     }
 
     /// The record of that very life of the node, while it is in the store.
-    pub fn life(&self, node: &NodeName, session: SessionId) -> Option<&Stored<Arc<Node>>> {
+    pub fn incarnation(&self, node: &NodeName, session: SessionId) -> Option<&Stored<Arc<Node>>> {
         self.nodes.get(node).filter(|node| node.session() == session)
     }
 
@@ -135,7 +135,7 @@ impl Absorb for ClusterState {
             Fact::Node(name, now) => keep(&mut self.nodes, name, now),
             Fact::Cordon(name, now) => keep(&mut self.cordons, name, now),
             Fact::Assignment(id, now) => keep(&mut self.assignments, id, now),
-            Fact::Verdict(id, now) => keep(&mut self.verdicts, id, now),
+            Fact::StopRecord(id, now) => keep(&mut self.stop_records, id, now),
             Fact::Office(now) => self.office = now,
             Fact::Cluster(now) => self.cluster = now,
             Fact::Catalog(name, now) => keep(&mut self.catalogs, name, now),
@@ -180,7 +180,7 @@ impl fmt::Display for Fact {
             Fact::Node(name, now) => ("node", name.as_str(), now.as_ref().map(|s| s.modified)),
             Fact::Cordon(name, now) => ("cordon", name.as_str(), now.as_ref().map(|s| s.modified)),
             Fact::Assignment(id, now) => ("assignment", id.as_str(), now.as_ref().map(|s| s.modified)),
-            Fact::Verdict(id, now) => ("verdict", id.as_str(), now.as_ref().map(|s| s.modified)),
+            Fact::StopRecord(id, now) => ("verdict", id.as_str(), now.as_ref().map(|s| s.modified)),
             Fact::Office(now) => ("office", "", now.as_ref().map(|s| s.modified)),
             Fact::Cluster(now) => ("cluster", "", now.as_ref().map(|s| s.modified)),
             Fact::Catalog(name, now) => ("catalog", name.as_str(), now.as_ref().map(|s| s.modified)),

@@ -113,7 +113,7 @@ impl<'p> Records<'p> {
     }
 
     fn of(cluster_state: &'p ClusterState, id: &'p FlowId, flow: &'p Stored<Arc<Flow>>) -> Records<'p> {
-        let (assignment, verdict) = (cluster_state.assignments.get(id), cluster_state.verdicts.get(id));
+        let (assignment, verdict) = (cluster_state.assignments.get(id), cluster_state.stop_records.get(id));
         Records { id, flow, assignment, verdict }
     }
 
@@ -161,7 +161,7 @@ impl<'p> Records<'p> {
         let flow: &'p Flow = &self.flow.value;
         // Nobody ever had it: what it was does not matter.
         let none = FencedBefore { before: self.flow.modified, alone: true };
-        flow.forms(self.assignment.map_or(none, |a| a.value.quiet))
+        flow.forms(self.assignment.map_or(none, |a| a.value.fenced_before))
     }
 
     /// True if what was asked has changed since its holder was told.

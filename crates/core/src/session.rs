@@ -192,7 +192,7 @@ pub const STALLED_AFTER: Duration = Duration::from_secs(1);
 /// Finds a watch that has stalled: a renewal proves that a revision was committed, and the watch
 /// has not reached it in time.
 #[derive(Clone, Debug, Default)]
-pub struct Hearing {
+pub struct StallDetector {
     at: Revision,
     awaited: Option<Awaited>,
     stalled: bool,
@@ -206,7 +206,7 @@ struct Awaited {
     stirred: Moment,
 }
 
-impl Hearing {
+impl StallDetector {
     /// The watch has told everything up to a revision.
     pub fn heard(&mut self, at: Revision) {
         self.at = self.at.max(at);
@@ -255,7 +255,7 @@ impl Hearing {
 
     /// Begins anew, for another session.
     pub fn forget(&mut self) {
-        *self = Hearing::default();
+        *self = StallDetector::default();
     }
 }
 
@@ -328,7 +328,7 @@ mod tests {
 
     #[test]
     fn a_stalled_watch_is_found_and_until_it_hears_nothing_new_is_taken() {
-        let mut h = Hearing::default();
+        let mut h = StallDetector::default();
         h.heard(Revision(5));
         h.expect(Moment(0), Revision(5));
         assert!(!h.must_reopen(Moment(9999)), "it has already heard");
@@ -343,7 +343,7 @@ mod tests {
 
     #[test]
     fn a_long_list_is_not_cut_short_because_it_is_long() {
-        let mut h = Hearing::default();
+        let mut h = StallDetector::default();
         h.expect(Moment(0), Revision(6));
         for now in (100..3000).step_by(100) {
             h.stirs(Moment(now));

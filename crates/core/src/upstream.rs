@@ -64,7 +64,7 @@ pub struct Pace {
 
 /// What holds up a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Hurdle {
+pub enum Throttle {
     /// The operator's limit.
     Set(Limit),
     /// The upstream has refused connections; this is what it is thought to accept.
@@ -153,10 +153,10 @@ impl Pace {
     }
 
     /// What a connection would have to wait for, besides the first steps after a loss.
-    pub fn hurdle(&self, now: Moment) -> Option<Hurdle> {
+    pub fn hurdle(&self, now: Moment) -> Option<Throttle> {
         let wait = self.silent_until.since(now);
-        let asked = (wait > SECOND).then_some(Hurdle::Asked(wait));
-        asked.or_else(|| self.learned(now).map(Hurdle::Learned)).or_else(|| self.limit.map(Hurdle::Set))
+        let asked = (wait > SECOND).then_some(Throttle::Asked(wait));
+        asked.or_else(|| self.learned(now).map(Throttle::Learned)).or_else(|| self.limit.map(Throttle::Set))
     }
 
     fn learned(&self, now: Moment) -> Option<Limit> {
@@ -308,8 +308,8 @@ mod tests {
         }
         pace.closed(Some(Moment(4500)), Moment(4500));
         pace.closed(Some(Moment(4600)), Moment(4600));
-        assert_eq!(pace.hurdle(Moment(4600)), Some(Hurdle::Learned("5/s".parse().unwrap())));
-        assert_eq!(pace.hurdle(Moment(15_000)), Some(Hurdle::Learned("20/s".parse().unwrap())), "it grows");
+        assert_eq!(pace.hurdle(Moment(4600)), Some(Throttle::Learned("5/s".parse().unwrap())));
+        assert_eq!(pace.hurdle(Moment(15_000)), Some(Throttle::Learned("20/s".parse().unwrap())), "it grows");
         assert_eq!(pace.hurdle(Moment(50_000)), None, "and is forgotten");
     }
 
@@ -318,7 +318,7 @@ mod tests {
         let mut pace = Pace::default();
         pace.refused(Moment(1000), Duration::from_secs(60));
         pace.refused(Moment(1500), Duration::ZERO);
-        assert_eq!(pace.hurdle(Moment(2000)), Some(Hurdle::Asked(Duration::from_secs(59))));
+        assert_eq!(pace.hurdle(Moment(2000)), Some(Throttle::Asked(Duration::from_secs(59))));
         assert_eq!(pace.open(Moment(2000)), Err(Moment(61_000)));
         assert_eq!(pace.open(Moment(61_000)), Ok(()));
     }

@@ -192,7 +192,7 @@ impl ClusterSnapshot {
 
     /// How the flow's last stop ended.
     pub fn verdict(&self, id: &FlowId) -> Option<&StopRecord> {
-        self.records().verdicts.get(id).map(|verdict| &verdict.value)
+        self.records().stop_records.get(id).map(|verdict| &verdict.value)
     }
 
     /// One flow.
@@ -245,7 +245,7 @@ impl ClusterSnapshot {
         let mut changed = Vec::new();
         match &event {
             WatchEvent::Changed(Fact::Flow(id, None)) => self.forget(id),
-            WatchEvent::Changed(Fact::Flow(id, _) | Fact::Assignment(id, _) | Fact::Verdict(id, _)) => {
+            WatchEvent::Changed(Fact::Flow(id, _) | Fact::Assignment(id, _) | Fact::StopRecord(id, _)) => {
                 self.changes.changed(id);
                 changed.push(id.clone());
             }
@@ -296,7 +296,7 @@ impl ClusterSnapshot {
     fn observe<'a>(&'a self, now: Moment, id: &'a FlowId, record: &'a Stored<Arc<Flow>>) -> ObservedFlow<'a> {
         let records = self.records();
         let assignment = records.assignments.get(id).map(|assignment| &*assignment.value);
-        let holder = assignment.and_then(|a| records.life(&a.node, a.session)).map(|node| &*node.value);
+        let holder = assignment.and_then(|a| records.incarnation(&a.node, a.session)).map(|node| &*node.value);
         let status = self.statuses.flow(id);
         let (state, reason) = observed(&Facts {
             flow: &record.value,

@@ -13,7 +13,7 @@ use tenure_core::{
     flow::{Reason, reason::Code},
     id::FlowId,
     moment::Moment,
-    upstream::{Hurdle, Limit, Pace},
+    upstream::{Limit, Pace, Throttle},
 };
 use tokio::time::{Instant, sleep};
 
@@ -59,13 +59,13 @@ impl Upstreams {
         let waiting = upstream.waiting.load(Ordering::Relaxed);
         let hurdle = upstream.pace().hurdle(upstream.now()).filter(|_| waiting > 0)?;
         let why = match hurdle {
-            Hurdle::Set(limit) => format!("this node opens {limit} new connections to {address}, as it was told"),
-            Hurdle::Learned(limit) => {
+            Throttle::Set(limit) => format!("this node opens {limit} new connections to {address}, as it was told"),
+            Throttle::Learned(limit) => {
                 format!(
                     "{address} refused connections, so this node opens {limit} new ones, and more when it refuses none"
                 )
             }
-            Hurdle::Asked(span) => format!("{address} asked not to be called for another {} s", span.as_secs()),
+            Throttle::Asked(span) => format!("{address} asked not to be called for another {} s", span.as_secs()),
         };
         Some(Reason::new(Code::Paced, format!("{why}; flows that wait for it here: {waiting}")))
     }

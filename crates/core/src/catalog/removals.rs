@@ -29,7 +29,7 @@ struct Absence {
 }
 
 /// What becomes of the flows that have been missing for long enough.
-enum Ruling {
+enum RemovalDecision {
     Allowed,
     Approved,
     Held,
@@ -67,15 +67,15 @@ impl Removals {
         let ruling = self.rule(&due, sync, policy);
         let rest = due.split_off(fitting(&due));
         match ruling {
-            Ruling::Approved => sync.approved = (!rest.is_empty()).then(|| ListDigest::of(&rest)),
+            RemovalDecision::Approved => sync.approved = (!rest.is_empty()).then(|| ListDigest::of(&rest)),
             // The list is another one now. The approval must not wait for the day on which it is the same again.
             _ if sync.approved.is_some_and(|approved| approved != ListDigest::of(self.missing.keys())) => {
                 sync.approved = None;
                 due.clear();
             }
-            Ruling::Held => due.clear(),
-            Ruling::Allowed if due.is_empty() => (),
-            Ruling::Allowed => match sync.removed.first_mut() {
+            RemovalDecision::Held => due.clear(),
+            RemovalDecision::Allowed if due.is_empty() => (),
+            RemovalDecision::Allowed => match sync.removed.first_mut() {
                 Some(this_hour) => *this_hour += due.len(),
                 None => sync.removed.push(due.len()),
             },
@@ -86,7 +86,7 @@ impl Removals {
     /// The removals that wait for a person.
     pub(super) fn held(&self, sync: &CatalogSync, policy: RemovalPolicy) -> Option<HeldFlows> {
         let due = self.due();
-        let is_held = !due.is_empty() && matches!(self.rule(&due, sync, policy), Ruling::Held);
+        let is_held = !due.is_empty() && matches!(self.rule(&due, sync, policy), RemovalDecision::Held);
         is_held.then(|| HeldFlows::new(&due, ListDigest::of(&due)))
     }
 
@@ -94,15 +94,15 @@ impl Removals {
         self.missing.iter().filter(|(_, absence)| absence.is_due).map(|(id, _)| id.clone()).collect()
     }
 
-    fn rule(&self, due: &[FlowId], sync: &CatalogSync, policy: RemovalPolicy) -> Ruling {
+    fn rule(&self, due: &[FlowId], sync: &CatalogSync, policy: RemovalPolicy) -> RemovalDecision {
         let removed: usize = sync.removed.iter().sum();
         let most = policy.most.of(self.present + self.missing.len() + removed).max(FEW);
         if sync.approved == Some(ListDigest::of(due)) {
-            Ruling::Approved
+            RemovalDecision::Approved
         } else if self.is_list_empty || removed + due.len() > most {
-            Ruling::Held
+            RemovalDecision::Held
         } else {
-            Ruling::Allowed
+            RemovalDecision::Allowed
         }
     }
 }

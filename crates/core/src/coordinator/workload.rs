@@ -170,7 +170,7 @@ impl Workload {
                 (RecordChange::Judge { released: Some(released), .. }, Some(now)) => *released == *now.value,
                 (RecordChange::Judge { .. } | RecordChange::Forget, _) | (RecordChange::Assign { .. }, None) => false,
             }),
-            Fact::Verdict(id, now) => self.expects(id, |change| match (change, now) {
+            Fact::StopRecord(id, now) => self.expects(id, |change| match (change, now) {
                 (RecordChange::Judge { verdict, .. }, Some(now)) => *verdict == now.value,
                 (RecordChange::Assign { .. } | RecordChange::Forget, _) | (RecordChange::Judge { .. }, None) => false,
             }),
@@ -185,7 +185,7 @@ impl Workload {
         if let Fact::Node(..) | Fact::Cordon(..) | Fact::Cluster(_) = fact {
             self.pending.values_mut().for_each(|pending| pending.touched = true);
         }
-        if let Fact::Flow(id, _) | Fact::Assignment(id, _) | Fact::Verdict(id, _) = fact {
+        if let Fact::Flow(id, _) | Fact::Assignment(id, _) | Fact::StopRecord(id, _) = fact {
             if let Some(refusals) = self.refused.get_mut(id) {
                 refusals.shunned = false;
             }
@@ -441,10 +441,10 @@ impl Patience {
         &self,
         now: Moment,
         records: &Records<'_>,
-        situation: &Lifecycle,
+        lifecycle: &Lifecycle,
         settings: &Settings,
     ) -> bool {
-        let (Some(span), Some(assignment)) = (span(situation, settings), records.assignment) else { return false };
+        let (Some(span), Some(assignment)) = (span(lifecycle, settings), records.assignment) else { return false };
         let known = self.since.get(records.id).filter(|(at, _)| *at == assignment.modified);
         known.is_some_and(|(_, since)| now.since(*since) >= span)
     }
@@ -459,13 +459,13 @@ impl Patience {
 }
 
 /// True if a holder has been asked for something that only it can do.
-fn is_wait(situation: &Lifecycle) -> bool {
-    matches!(situation, Lifecycle::Moving { .. } | Lifecycle::Halting { .. } | Lifecycle::Closing { .. })
+fn is_wait(lifecycle: &Lifecycle) -> bool {
+    matches!(lifecycle, Lifecycle::Moving { .. } | Lifecycle::Halting { .. } | Lifecycle::Closing { .. })
 }
 
 /// How long a holder in that situation is waited for.
-fn span(situation: &Lifecycle, settings: &Settings) -> Option<Duration> {
-    match situation {
+fn span(lifecycle: &Lifecycle, settings: &Settings) -> Option<Duration> {
+    match lifecycle {
         Lifecycle::Moving { .. } => Some(settings.drain_patience),
         Lifecycle::Halting { .. } => Some(settings.stop_patience),
         Lifecycle::Closing { .. } => Some(settings.close_patience),

@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// What a flow should be doing here, and under which revision of its order.
-pub(super) enum Want {
+pub(super) enum DesiredStage {
     /// Nothing: it is not ours, or not any more.
     Nothing {
         /// Whether what was read may still be settled.
@@ -26,30 +26,30 @@ impl NodeMachine {
     /// The order by which this node has a flow to run, or to hand over.
     pub fn held(&self, flow: &FlowId) -> Option<Arc<InboxOrder>> {
         match self.want(flow) {
-            Want::Run(order, _) | Want::HandOver(order, _) => Some(order),
-            Want::Nothing { .. } | Want::Release(..) | Want::Conclude(..) => None,
+            DesiredStage::Run(order, _) | DesiredStage::HandOver(order, _) => Some(order),
+            DesiredStage::Nothing { .. } | DesiredStage::Release(..) | DesiredStage::Conclude(..) => None,
         }
     }
 
-    pub(super) fn want(&self, flow: &FlowId) -> Want {
-        let Some((order, at)) = self.inbox.order(flow) else { return Want::Nothing { flush: false } };
+    pub(super) fn want(&self, flow: &FlowId) -> DesiredStage {
+        let Some((order, at)) = self.inbox.order(flow) else { return DesiredStage::Nothing { flush: false } };
         if self.session() != Some(order.assignment.session) {
-            return Want::Nothing { flush: false };
+            return DesiredStage::Nothing { flush: false };
         }
         if matches!(self.leaving, Leaving::Ending) {
-            return Want::Nothing { flush: true };
+            return DesiredStage::Nothing { flush: true };
         }
         let order = Arc::clone(order);
         match (order.assignment.purpose, &order.assignment.phase) {
-            (Purpose::Run, Phase::Held) if self.lets_go() => Want::Release(order, at),
-            (Purpose::Run, Phase::Held) => Want::Run(order, at),
-            (Purpose::Run, Phase::Leaving { .. }) => Want::HandOver(order, at),
+            (Purpose::Run, Phase::Held) if self.lets_go() => DesiredStage::Release(order, at),
+            (Purpose::Run, Phase::Held) => DesiredStage::Run(order, at),
+            (Purpose::Run, Phase::Leaving { .. }) => DesiredStage::HandOver(order, at),
             (Purpose::Run | Purpose::Close, Phase::Stopping)
             | (Purpose::Close, Phase::Held | Phase::Leaving { .. }) => {
                 let outcome = order.flow.desired.outcome().unwrap_or(Outcome::Suspended);
-                Want::Conclude(order, at, outcome)
+                DesiredStage::Conclude(order, at, outcome)
             }
-            (Purpose::Run | Purpose::Close, Phase::Released) => Want::Nothing { flush: false },
+            (Purpose::Run | Purpose::Close, Phase::Released) => DesiredStage::Nothing { flush: false },
         }
     }
 }

@@ -93,9 +93,9 @@ impl fmt::Display for Effect {
                 write!(f, "halt {flow} {token} {} by {by}", if *flush { "flush" } else { "drop" })
             }
             Effect::Abort(flow) => write!(f, "abort: {flow} does not end"),
-            Effect::CloseFence(flow, token, order, quiet) => {
+            Effect::CloseFence(flow, token, order, fenced_before) => {
                 write!(f, "close the fence of {flow} at {token}")?;
-                match order.flow.forms(*quiet).count() {
+                match order.flow.forms(*fenced_before).count() {
                     1 => Ok(()),
                     sinks => write!(f, " in {sinks} sinks"),
                 }
@@ -107,8 +107,8 @@ impl fmt::Display for Effect {
                 }
             },
             Effect::Complete(flow, ..) => write!(f, "complete {flow}"),
-            Effect::Note(flow, _, at, quiet) => {
-                write!(f, "note what was over of {flow} before {}, standing on {at}", quiet.before)
+            Effect::Note(flow, _, at, fenced_before) => {
+                write!(f, "note what was over of {flow} before {}, standing on {at}", fenced_before.before)
             }
             Effect::Release(flow, _, at, _) => write!(f, "release {flow}, standing on {at}"),
             Effect::Outgrow(flow, _, at, _, token) => write!(f, "release {flow} to outgrow {token}, standing on {at}"),

@@ -11,8 +11,8 @@ use crate::{
 
 /// One owner's knowledge about one flow.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Trail {
-    quiet: FencedBefore,
+pub(super) struct InFlightWrites {
+    fenced_before: FencedBefore,
     /// What the latest pipeline ran by.
     ran: Option<Arc<InboxOrder>>,
     /// A pipeline by that content has claimed the fence: any holder that wrote there before is refused.
@@ -32,17 +32,17 @@ enum Last {
     Unsure,
 }
 
-impl Trail {
+impl InFlightWrites {
     /// At the beginning of an owner's time.
-    pub(super) fn of(assignment: &Assignment) -> Trail {
-        Trail { quiet: assignment.quiet, ..Trail::default() }
+    pub(super) fn of(assignment: &Assignment) -> InFlightWrites {
+        InFlightWrites { fenced_before: assignment.fenced_before, ..InFlightWrites::default() }
     }
 
     /// A pipeline begins by this order. Gives what is over already.
     pub(super) fn starts(&mut self, order: &Arc<InboxOrder>) -> FencedBefore {
         self.turn_to(order);
         self.ran = Some(Arc::clone(order));
-        self.quiet
+        self.fenced_before
     }
 
     /// That attempt has claimed the fence and opened its source: from now on it may write.
@@ -60,19 +60,21 @@ impl Trail {
     /// The sinks of all earlier forms refuse whatever is older than the attempt that runs by this
     /// order.
     pub(super) fn fenced_off(&mut self, order: &InboxOrder) {
-        self.quiet = FencedBefore { before: order.assignment.generation, alone: self.quiet.alone || self.claimed };
+        self.fenced_before =
+            FencedBefore { before: order.assignment.generation, alone: self.fenced_before.alone || self.claimed };
     }
 
     /// What this owner knows and the store does not, if that matters.
     pub(super) fn untold(&self, order: &InboxOrder) -> Option<FencedBefore> {
-        let matters = order.flow.forms(order.assignment.quiet).count() > order.flow.forms(self.quiet).count();
-        matters.then_some(self.quiet)
+        let matters =
+            order.flow.forms(order.assignment.fenced_before).count() > order.flow.forms(self.fenced_before).count();
+        matters.then_some(self.fenced_before)
     }
 
     /// What of the flow's past is over for the holder that acts by this order.
     pub(super) fn before(&mut self, order: &Arc<InboxOrder>) -> FencedBefore {
         self.turn_to(order);
-        self.quiet
+        self.fenced_before
     }
 
     /// What of the flow's past is over once this owner lets it go.
@@ -86,12 +88,12 @@ impl Trail {
     fn turn_to(&mut self, order: &Arc<InboxOrder>) {
         let Some(ran) = self.ran.take() else { return };
         if !same_content(&ran, order) {
-            self.quiet = self.past(&ran, order);
+            self.fenced_before = self.past(&ran, order);
             (self.claimed, self.last) = (false, Last::Over);
             return;
         }
         if self.knows_all_others(&ran) {
-            self.quiet.before = order.assignment.generation;
+            self.fenced_before.before = order.assignment.generation;
         }
         self.ran = Some(Arc::clone(order));
     }
@@ -101,12 +103,12 @@ impl Trail {
         if self.knows_all_others(ran) && self.last == Last::Over {
             FencedBefore { before: next.assignment.generation, alone: true }
         } else {
-            FencedBefore { alone: false, ..self.quiet }
+            FencedBefore { alone: false, ..self.fenced_before }
         }
     }
 
     /// True if nothing can be on its way but this node's own by that order.
     fn knows_all_others(&self, ran: &InboxOrder) -> bool {
-        (self.quiet.alone || self.claimed) && ran.flow.forms(self.quiet).count() == 1
+        (self.fenced_before.alone || self.claimed) && ran.flow.forms(self.fenced_before).count() == 1
     }
 }

@@ -1,6 +1,6 @@
 //! Everything is handed over, let go, or ends with the session.
 
-use super::{DRAIN_MAX, Effect, LET_GO_DOUBTFUL, LET_GO_MAX, NodeMachine, session::Life};
+use super::{DRAIN_MAX, Effect, LET_GO_DOUBTFUL, LET_GO_MAX, NodeMachine, session::SessionState};
 use crate::{moment::Moment, session::Standing};
 
 /// How far a node is that was told to stop. Each stage has an end, so that the process has one.
@@ -68,7 +68,7 @@ impl NodeMachine {
         }
         if self.has_nothing_left() {
             self.out.push(Effect::CloseSession(self.session()));
-            self.life = Life::Left;
+            self.session_state = SessionState::Left;
             self.standing = Standing::Lost;
         }
     }
@@ -80,11 +80,13 @@ impl NodeMachine {
 
     fn has_nothing_left(&self) -> bool {
         self.flows.is_empty()
-            && match &self.life {
-                Life::Open { session, .. } => self.leaving == Leaving::Ending || !self.inbox.has_any_of(session.id()),
-                Life::Closed { .. } => true,
+            && match &self.session_state {
+                SessionState::Open { session, .. } => {
+                    self.leaving == Leaving::Ending || !self.inbox.has_any_of(session.id())
+                }
+                SessionState::Closed { .. } => true,
                 // A session that is being opened would outlive the process.
-                Life::Opening | Life::Left => false,
+                SessionState::Opening | SessionState::Left => false,
             }
     }
 }

@@ -47,11 +47,11 @@ pub use input::{Closed, CommitResult, FenceLook, Input};
 pub use rate_limit::StartLimit;
 pub use stage::{Local, Stage};
 
-use self::{inbox::Inbox, leaving::Leaving, session::Life};
+use self::{inbox::Inbox, leaving::Leaving, session::SessionState};
 use crate::{
     id::{FlowId, NodeName, SessionId},
     moment::{Dice, Moment},
-    session::{Hearing, Standing, Timing},
+    session::{StallDetector, Standing, Timing},
 };
 
 /// How long a pipeline may take to settle what it has read before it is dropped.
@@ -97,14 +97,14 @@ pub struct Setup {
 #[derive(Debug)]
 pub struct NodeMachine {
     setup: Setup,
-    life: Life,
+    session_state: SessionState,
     /// As of the last judgement.
     standing: Standing,
-    hearing: Hearing,
+    hearing: StallDetector,
     leaving: Leaving,
     inbox: Inbox,
     flows: BTreeMap<FlowId, Local>,
-    pacer: StartLimit,
+    rate_limit: StartLimit,
     /// When flows are due that wait, or are waited for. An entry that its flow has outlived is harmless.
     agenda: BTreeSet<(Moment, FlowId)>,
     look_at: Moment,
@@ -114,16 +114,16 @@ pub struct NodeMachine {
 impl NodeMachine {
     /// A node without a session; the first tick asks for one.
     pub fn new(setup: Setup) -> NodeMachine {
-        let pacer = StartLimit::new(setup.starts_per_second);
+        let rate_limit = StartLimit::new(setup.starts_per_second);
         NodeMachine {
             setup,
-            life: Life::Closed { retry_at: Moment(0) },
+            session_state: SessionState::Closed { retry_at: Moment(0) },
             standing: Standing::Lost,
-            hearing: Hearing::default(),
+            hearing: StallDetector::default(),
             leaving: Leaving::No,
             inbox: Inbox::default(),
             flows: BTreeMap::new(),
-            pacer,
+            rate_limit,
             agenda: BTreeSet::new(),
             look_at: Moment(0),
             out: Vec::new(),
@@ -175,7 +175,7 @@ impl NodeMachine {
 
     /// The session, while there is one.
     pub fn session(&self) -> Option<SessionId> {
-        self.life.session()
+        self.session_state.session()
     }
 
     /// May the node act? As of the last step.
@@ -190,7 +190,7 @@ impl NodeMachine {
 
     /// True while flows wait for their turn to start.
     pub fn is_starting(&self) -> bool {
-        self.pacer.is_waiting() && self.may_start()
+        self.rate_limit.is_waiting() && self.may_start()
     }
 
     /// The flows in this node's hand.
@@ -200,6 +200,6 @@ impl NodeMachine {
 
     /// True once the node has handed everything over and ended its session.
     pub fn has_left(&self) -> bool {
-        matches!(self.life, Life::Left)
+        matches!(self.session_state, SessionState::Left)
     }
 }

@@ -92,19 +92,19 @@ mod tests {
     use super::*;
 
     fn asked_by(per_second: u32, flows: usize) -> StartLimit {
-        let mut pacer = StartLimit::new(per_second);
-        (0..flows).for_each(|n| pacer.ask(FlowId::new(&format!("f{n}")).unwrap()));
-        pacer
+        let mut rate_limit = StartLimit::new(per_second);
+        (0..flows).for_each(|n| rate_limit.ask(FlowId::new(&format!("f{n}")).unwrap()));
+        rate_limit
     }
 
     #[test]
     fn the_pace_holds_over_a_second_whatever_the_ticks() {
         for tick in [1, 7, 20, 130] {
-            let mut pacer = asked_by(500, 5000);
+            let mut rate_limit = asked_by(500, 5000);
             let mut started = 0;
             for now in (0..=1000).step_by(tick) {
-                while pacer.take(Moment(now)).is_some() {
-                    pacer.spend();
+                while rate_limit.take(Moment(now)).is_some() {
+                    rate_limit.spend();
                     started += 1;
                 }
             }
@@ -114,25 +114,25 @@ mod tests {
 
     #[test]
     fn one_a_second_is_still_one_a_second() {
-        let mut pacer = asked_by(1, 3);
-        assert!(pacer.take(Moment(0)).is_some());
-        pacer.spend();
-        assert!(pacer.take(Moment(999)).is_none());
-        assert!(pacer.take(Moment(1000)).is_some());
-        assert!(pacer.is_waiting());
+        let mut rate_limit = asked_by(1, 3);
+        assert!(rate_limit.take(Moment(0)).is_some());
+        rate_limit.spend();
+        assert!(rate_limit.take(Moment(999)).is_none());
+        assert!(rate_limit.take(Moment(1000)).is_some());
+        assert!(rate_limit.is_waiting());
     }
 
     #[test]
     fn a_turn_that_nobody_wants_any_more_is_passed_on() {
-        let mut pacer = asked_by(1, 3);
-        assert!((0..3).all(|_| pacer.take(Moment(0)).is_some()), "none of them was spent");
+        let mut rate_limit = asked_by(1, 3);
+        assert!((0..3).all(|_| rate_limit.take(Moment(0)).is_some()), "none of them was spent");
     }
 
     #[test]
     fn who_asks_twice_waits_once() {
-        let mut pacer = asked_by(500, 1);
-        pacer.ask(FlowId::new("f0").unwrap());
-        assert!(pacer.take(Moment(0)).is_some());
-        assert!(!pacer.is_waiting());
+        let mut rate_limit = asked_by(500, 1);
+        rate_limit.ask(FlowId::new("f0").unwrap());
+        assert!(rate_limit.take(Moment(0)).is_some());
+        assert!(!rate_limit.is_waiting());
     }
 }

@@ -4,7 +4,7 @@ use std::{mem::discriminant, sync::Arc, time::Duration};
 
 use super::{
     ANSWER_MAX, Effect, FLUSH_MAX, Local, NodeMachine, STUCK_AFTER, STUCK_AFTER_STRICT, SUSPECT_AFTER, Stage,
-    desired::{Want, asks_anew, is_strict, same_content},
+    desired::{DesiredStage, asks_anew, is_strict, same_content},
     stage::Fenced,
 };
 use crate::{
@@ -21,7 +21,7 @@ impl NodeMachine {
         let want = self.want(flow);
         let (mut local, is_new) = match (self.flows.remove(flow), &want) {
             (Some(local), _) => (local, false),
-            (None, Want::Nothing { .. }) => return,
+            (None, DesiredStage::Nothing { .. }) => return,
             (None, _) => (Local::default(), true),
         };
         let was = discriminant(&local.stage);
@@ -35,26 +35,26 @@ impl NodeMachine {
     }
 
     /// False once nothing is left of a flow that is not wanted.
-    fn steer(&mut self, now: Moment, flow: &FlowId, local: &mut Local, want: Want) -> bool {
+    fn steer(&mut self, now: Moment, flow: &FlowId, local: &mut Local, want: DesiredStage) -> bool {
         self.hurry(now, flow, local);
         match want {
-            Want::Nothing { flush } => return self.wind_down(now, flow, local, flush),
-            Want::Run(order, at) => self.see_it_runs(now, flow, local, order, at),
-            Want::HandOver(order, at) => {
+            DesiredStage::Nothing { flush } => return self.wind_down(now, flow, local, flush),
+            DesiredStage::Run(order, at) => self.see_it_runs(now, flow, local, order, at),
+            DesiredStage::HandOver(order, at) => {
                 if !self.runs_on_for_now(local, &order) && self.is_at_rest(now, flow, local, at) {
                     self.commits(now, flow, local, at);
-                    let quiet = local.quiet_after(&order);
-                    self.out.push(Effect::HandOver(flow.clone(), order, at, quiet));
+                    let fenced_before = local.fenced_at_end(&order);
+                    self.out.push(Effect::HandOver(flow.clone(), order, at, fenced_before));
                 }
             }
-            Want::Release(order, at) => {
+            DesiredStage::Release(order, at) => {
                 if self.is_at_rest(now, flow, local, at) {
                     self.commits(now, flow, local, at);
-                    let quiet = local.quiet_after(&order);
-                    self.out.push(Effect::Release(flow.clone(), order, at, quiet));
+                    let fenced_before = local.fenced_at_end(&order);
+                    self.out.push(Effect::Release(flow.clone(), order, at, fenced_before));
                 }
             }
-            Want::Conclude(order, revision, outcome) => {
+            DesiredStage::Conclude(order, revision, outcome) => {
                 // Somebody does not want to wait any longer for an answer that is not insisted on.
                 let hurried = matches!(local.stage, Stage::Closing { at, .. } if at != revision && order.flow.force);
                 if hurried || self.is_at_rest(now, flow, local, revision) {
@@ -96,8 +96,8 @@ impl NodeMachine {
             // No attempt of this owner gets above it.
             if self.is_at_rest(now, flow, local, at) {
                 self.commits(now, flow, local, at);
-                let quiet = local.quiet_after(&order);
-                self.out.push(Effect::Outgrow(flow.clone(), order, at, quiet, stored));
+                let fenced_before = local.fenced_at_end(&order);
+                self.out.push(Effect::Outgrow(flow.clone(), order, at, fenced_before, stored));
             }
             return;
         }
@@ -109,7 +109,7 @@ impl NodeMachine {
             return;
         }
         match &local.stage {
-            Stage::Idle if local.has_turn && self.may_start() && self.pacer.allows_start(now) => {
+            Stage::Idle if local.has_turn && self.may_start() && self.rate_limit.allows_start(now) => {
                 self.start(now, flow, local, order)
             }
             Stage::Idle => self.enqueue(flow, local),
@@ -146,7 +146,7 @@ impl NodeMachine {
         } else {
             // It runs on until it may start again: an update of ten thousand flows must not stop
             // them all while they wait for the start budget, nor stop what could not start again.
-            self.pacer.ask(flow.clone());
+            self.rate_limit.ask(flow.clone());
         }
     }
 
@@ -185,10 +185,10 @@ impl NodeMachine {
 
     fn close_fence(&mut self, now: Moment, flow: &FlowId, local: &mut Local, order: Arc<InboxOrder>, at: Revision) {
         let token = local.claim(&order);
-        let quiet = local.trail.before(&order);
+        let fenced_before = local.in_flight.before(&order);
         local.stage = Stage::Closing { token, order: Arc::clone(&order), at };
         self.awaits_an_answer(now, flow, local);
-        self.out.push(Effect::CloseFence(flow.clone(), token, order, quiet));
+        self.out.push(Effect::CloseFence(flow.clone(), token, order, fenced_before));
     }
 
     /// Tells the pipeline to end, or to end sooner.
@@ -252,7 +252,7 @@ impl NodeMachine {
         } else if let Some(local) = self.flows.get_mut(flow)
             && local.end(token).is_some()
         {
-            local.trail.ended(token, false);
+            local.in_flight.ended(token, false);
             local.last_error = Some(Reason::new(
                 Code::Stuck,
                 "the pipeline blocks its thread and did not end; it is left behind, and its sink refuses what it writes",
@@ -282,14 +282,14 @@ impl NodeMachine {
 
     fn enqueue(&mut self, flow: &FlowId, local: &mut Local) {
         local.stage = Stage::Queued;
-        self.pacer.ask(flow.clone());
+        self.rate_limit.ask(flow.clone());
     }
 
     pub(super) fn start_what_may(&mut self, now: Moment) {
-        while self.pacer.is_waiting() && self.may_start() {
-            let Some(flow) = self.pacer.take(now) else { return };
+        while self.rate_limit.is_waiting() && self.may_start() {
+            let Some(flow) = self.rate_limit.take(now) else { return };
             if self.uses_its_turn(now, &flow) {
-                self.pacer.spend();
+                self.rate_limit.spend();
             }
         }
     }
@@ -297,7 +297,7 @@ impl NodeMachine {
     /// Starts a flow, or halts it to start it again with its new content. False if neither is
     /// wanted any more.
     fn uses_its_turn(&mut self, now: Moment, flow: &FlowId) -> bool {
-        let Want::Run(order, _) = self.want(flow) else { return false };
+        let DesiredStage::Run(order, _) = self.want(flow) else { return false };
         let Some(mut local) = self.flows.remove(flow) else { return false };
         let used = match &local.stage {
             Stage::Queued => {
@@ -325,13 +325,13 @@ impl NodeMachine {
     }
 
     fn start(&mut self, now: Moment, flow: &FlowId, local: &mut Local, order: Arc<InboxOrder>) {
-        self.pacer.started();
+        self.rate_limit.started();
         let token = local.claim(&order);
-        let quiet = local.trail.starts(&order);
+        let fenced_before = local.in_flight.starts(&order);
         local.stage = Stage::Running { token, order: Arc::clone(&order), open_since: None };
         local.answered = now;
         local.has_turn = false;
         local.outdone = None;
-        self.out.push(Effect::Start(flow.clone(), token, order, quiet));
+        self.out.push(Effect::Start(flow.clone(), token, order, fenced_before));
     }
 }

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use super::{
     ANSWER_MAX, Closed, CommitResult, Effect, Local, NodeMachine, SUSPECT_AFTER, Stage,
-    desired::{Want, same_content},
+    desired::{DesiredStage, same_content},
     stage::{Ended, Fenced},
 };
 use crate::{
@@ -34,12 +34,12 @@ impl NodeMachine {
         {
             *open_since = Some(now);
             local.reason = None;
-            local.trail.opened(token);
+            local.in_flight.opened(token);
             self.tell_what_is_over(&flow);
             self.out.push(Effect::Report(flow));
         } else if local.is_ending(token) {
             // It opened its source before it heard that it is to end, and may have written.
-            local.trail.opened(token);
+            local.in_flight.opened(token);
         }
     }
 
@@ -49,7 +49,7 @@ impl NodeMachine {
         if let Stage::Running { token: runs, order, .. } = &local.stage
             && *runs == token
         {
-            local.trail.fenced_off(order);
+            local.in_flight.fenced_off(order);
             self.tell_what_is_over(&flow);
         }
     }
@@ -57,10 +57,12 @@ impl NodeMachine {
     /// What only this node knows would be lost with it. If it is not written now, it may be the next
     /// time, or never: then a stop asks more sinks than it had to.
     fn tell_what_is_over(&mut self, flow: &FlowId) {
-        let Some(Local { stage: Stage::Running { order, .. }, trail, .. }) = self.flows.get(flow) else { return };
-        let (Some(quiet), Some((latest, at))) = (trail.untold(order), self.inbox.order(flow)) else { return };
+        let Some(Local { stage: Stage::Running { order, .. }, in_flight, .. }) = self.flows.get(flow) else { return };
+        let (Some(fenced_before), Some((latest, at))) = (in_flight.untold(order), self.inbox.order(flow)) else {
+            return;
+        };
         if same_content(latest, order) && latest.assignment.token.same_owner(order.assignment.token) {
-            self.out.push(Effect::Note(flow.clone(), Arc::clone(latest), at, quiet));
+            self.out.push(Effect::Note(flow.clone(), Arc::clone(latest), at, fenced_before));
         }
     }
 
@@ -68,7 +70,7 @@ impl NodeMachine {
         let (live, may_have_successor) = (self.standing == Standing::Live, self.may_have_a_successor(&flow, token));
         let Some(local) = self.flows.get_mut(&flow) else { return };
         let Some(ended) = local.end(token) else { return }; // Old news of an earlier attempt.
-        local.trail.ended(token, is_clean(now, &ended, &exit));
+        local.in_flight.ended(token, is_clean(now, &ended, &exit));
         if ended.open_since.is_some_and(|since| now.since(since) >= HEALTHY_AFTER) {
             local.failures = 0;
         }
@@ -101,7 +103,7 @@ impl NodeMachine {
     }
 
     fn is_to_run(&self, flow: &FlowId, ours: Token) -> bool {
-        matches!(self.want(flow), Want::Run(order, _) if order.assignment.token.same_owner(ours))
+        matches!(self.want(flow), DesiredStage::Run(order, _) if order.assignment.token.same_owner(ours))
     }
 
     /// No successor was heard of in time: says so if we would have heard, or waits for longer.
@@ -240,11 +242,11 @@ impl NodeMachine {
 
     /// The next holder has gone: nobody is to have the flow until the coordinator gives it away.
     fn keep_from_a_gone_target(&mut self, now: Moment, flow: FlowId, revision: Revision) {
-        if let Want::HandOver(order, at) = self.want(&flow)
+        if let DesiredStage::HandOver(order, at) = self.want(&flow)
             && at == revision
         {
-            let quiet = self.flows.get_mut(&flow).map(|local| local.quiet_after(&order)).unwrap_or_default();
-            self.out.push(Effect::Release(flow, order, revision, quiet)); // Its answer is awaited in the same stage.
+            let fenced_before = self.flows.get_mut(&flow).map(|local| local.fenced_at_end(&order)).unwrap_or_default();
+            self.out.push(Effect::Release(flow, order, revision, fenced_before)); // Its answer is awaited in the same stage.
             return;
         }
         if let Some(local) = self.flows.get_mut(&flow) {

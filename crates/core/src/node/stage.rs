@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::in_flight_writes::Trail;
+use super::in_flight_writes::InFlightWrites;
 use crate::{
     flow::Reason,
     id::Revision,
@@ -96,7 +96,7 @@ pub struct Local {
     pub(super) has_turn: bool,
     /// The fence was raised to this token for the order of that revision, and nothing started since.
     pub(super) closed: Option<Fenced>,
-    pub(super) trail: Trail,
+    pub(super) in_flight: InFlightWrites,
     /// Since when a pipeline that was aborted is known to be still there.
     pub(super) suspected: Option<Moment>,
     /// When a fence or a commit was last asked for.
@@ -157,7 +157,7 @@ impl Local {
         let owner = assignment.token;
         if self.next.is_none_or(|next| !next.same_owner(owner)) {
             self.next = Some(owner);
-            self.trail = Trail::of(assignment);
+            self.in_flight = InFlightWrites::of(assignment);
             self.closed = None;
             self.outdone = None;
             self.failures = 0;
@@ -168,9 +168,9 @@ impl Local {
     }
 
     /// What is over once the flow is let go by this order.
-    pub(super) fn quiet_after(&mut self, order: &Arc<InboxOrder>) -> FencedBefore {
+    pub(super) fn fenced_at_end(&mut self, order: &Arc<InboxOrder>) -> FencedBefore {
         self.adopt(&order.assignment);
-        self.trail.after(order)
+        self.in_flight.after(order)
     }
 
     /// True if that attempt, one of the present owner's, was told to end and has not.

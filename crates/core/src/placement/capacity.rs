@@ -35,22 +35,22 @@ pub fn fitting<'p, 'm>(
     written: impl Fn(&FlowId) -> Option<&'p Assignment>,
     moves: &'m [Move],
 ) -> Fitting<'m> {
-    let mut nodes = Rooms::of(cluster_state, written);
+    let mut nodes = Capacity::of(cluster_state, written);
     let (now, later) = moves.iter().partition(|m| nodes.take(cluster_state, m));
     Fitting { now, later }
 }
 
-struct Rooms<'p> {
+struct Capacity<'p> {
     /// The weight that each node with a limit still takes.
     free: HashMap<&'p NodeName, u64>,
     /// Who weighs there.
     there: HashSet<(&'p NodeName, &'p FlowId)>,
 }
 
-impl<'p> Rooms<'p> {
-    fn of(cluster_state: &'p ClusterState, written: impl Fn(&FlowId) -> Option<&'p Assignment>) -> Rooms<'p> {
+impl<'p> Capacity<'p> {
+    fn of(cluster_state: &'p ClusterState, written: impl Fn(&FlowId) -> Option<&'p Assignment>) -> Capacity<'p> {
         let limited = cluster_state.nodes.iter().filter_map(|(name, node)| Some((name, node.value.capacity?)));
-        let mut nodes = Rooms { free: limited.collect(), there: HashSet::new() };
+        let mut nodes = Capacity { free: limited.collect(), there: HashSet::new() };
         if nodes.free.is_empty() {
             return nodes;
         }

@@ -193,8 +193,8 @@ impl<'p> Builder<'p> {
     }
 
     /// Where a flow is, if the planner has anything to do with it.
-    fn place(&self, situation: Lifecycle, assignment: Option<&Assignment>) -> Option<Location> {
-        match situation {
+    fn place(&self, lifecycle: Lifecycle, assignment: Option<&Assignment>) -> Option<Location> {
+        match lifecycle {
             Lifecycle::Homeless { why, .. } => Some(Location::Nowhere(why)),
             Lifecycle::Running { node, .. } => {
                 let asked = assignment.is_some_and(|a| a.why == Why::Asked);
@@ -237,7 +237,8 @@ impl<'p> Builder<'p> {
     fn flow(&mut self, records: &Records<'p>, place: Location) {
         let flow: &'p Flow = &records.flow.value;
         let carried_out = records.assignment.is_some_and(|a| a.value.generation >= records.flow.modified);
-        let request = flow.wish.as_ref().filter(|_| !carried_out).and_then(|node| self.nodes.get(node).copied());
+        let request =
+            flow.requested_node.as_ref().filter(|_| !carried_out).and_then(|node| self.nodes.get(node).copied());
         let flow = FlowSlot {
             id: records.id.clone(),
             weight: flow.weight(),

@@ -63,7 +63,7 @@ pub struct NewTransfer {
 
 /// What to do next.
 #[derive(Clone, PartialEq, Debug)]
-pub enum Ruling {
+pub enum SignalDecision {
     /// Write this over what was read, and look again.
     Commit(Box<Flow>),
     /// A stop is under way.
@@ -89,7 +89,7 @@ pub enum Denial {
 ///
 /// # Errors
 /// Why it is refused.
-pub fn decide(records: Option<Records<'_>>, signal: &Signal) -> Result<Ruling, Denial> {
+pub fn decide(records: Option<Records<'_>>, signal: &Signal) -> Result<SignalDecision, Denial> {
     let found = match (records.map(FoundTransfer::of), &signal.verb) {
         (Some(Some(found)), _) => found,
         (None, Verb::Create(digest, new)) => {
@@ -101,11 +101,11 @@ pub fn decide(records: Option<Records<'_>>, signal: &Signal) -> Result<Ruling, D
     let known = found.transfer.answered.iter().find(|(message, _)| Some(message) == signal.message.as_ref());
     let desired = found.desired();
     let next = match (&signal.verb, known, desired) {
-        (Verb::Status, ..) => return Ok(Ruling::Answer(found.reached())),
+        (Verb::Status, ..) => return Ok(SignalDecision::Answer(found.reached())),
         (Verb::Create(digest, _), ..) if *digest != found.transfer.digest => return Err(Denial::Taken),
         (_, Some((_, state)), _) => return Ok(answer(found, *state)),
         (Verb::Create(..), _, Prepared | Started | Suspended) => {
-            return Ok(Ruling::Answer(first_state(&found.flow.document)));
+            return Ok(SignalDecision::Answer(first_state(&found.flow.document)));
         }
         (Verb::Started, _, Prepared | Started | Suspended) | (Verb::Resume(_), _, Started | Suspended) => Started,
         (Verb::Suspend, _, Started | Suspended) => Suspended,
@@ -114,29 +114,37 @@ pub fn decide(records: Option<Records<'_>>, signal: &Signal) -> Result<Ruling, D
         _ => return Err(Denial::NotIn(desired)),
     };
     let flow = changed(found, signal, next)?;
-    Ok(if desired.is_final() || flow == *found.flow { answer(found, next) } else { Ruling::Commit(Box::new(flow)) })
+    Ok(if desired.is_final() || flow == *found.flow {
+        answer(found, next)
+    } else {
+        SignalDecision::Commit(Box::new(flow))
+    })
 }
 
 /// A stop is answered when it is true, or when the control plane has taken it back.
-fn answer(found: FoundTransfer<'_>, state: TransferState) -> Ruling {
+fn answer(found: FoundTransfer<'_>, state: TransferState) -> SignalDecision {
     let is_stop = !matches!(state, Prepared | Started);
-    if is_stop && found.reached() != found.desired() { Ruling::Wait } else { Ruling::Answer(state) }
+    if is_stop && found.reached() != found.desired() { SignalDecision::Wait } else { SignalDecision::Answer(state) }
 }
 
 fn first_state(document: &Document) -> TransferState {
     if document.source.ingest.is_some() { Prepared } else { Started }
 }
 
-fn created(signal: &Signal, digest: &str, NewTransfer { id, profile, callback, document }: NewTransfer) -> Ruling {
+fn created(
+    signal: &Signal,
+    digest: &str,
+    NewTransfer { id, profile, callback, document }: NewTransfer,
+) -> SignalDecision {
     let (digest, reached) = (digest.to_owned(), first_state(&document));
     let answered = signal.message.iter().map(|message| (message.clone(), reached)).collect();
     let transfer = Transfer { id, profile, digest, callback, reached, since: Revision(0), notified: false, answered };
-    Ruling::Commit(Box::new(Flow { transfer: Some(Box::new(transfer)), ..Flow::new(document) }))
+    SignalDecision::Commit(Box::new(Flow { transfer: Some(Box::new(transfer)), ..Flow::new(document) }))
 }
 
 /// A message that changes nothing is remembered, too: its late repeat would.
 fn changed(found: FoundTransfer<'_>, signal: &Signal, next: TransferState) -> Result<Flow, Denial> {
-    let (mut flow, mut transfer) = (Flow { wish: None, ..found.flow.clone() }, found.transfer.clone());
+    let (mut flow, mut transfer) = (Flow { requested_node: None, ..found.flow.clone() }, found.transfer.clone());
     if next != found.desired() {
         (flow.desired, transfer.reached) = match next {
             Prepared | Started => (Desired::Run, next),

@@ -7,7 +7,7 @@ use tenure_core::{
     id::{FlowId, NodeName, Revision, SessionId},
     moment::{Dice, Moment},
     node::{Closed, CommitResult, Effect, FenceLook, Input, Local, NodeMachine, Setup, Stage},
-    record::{Assignment, Desired, Flow, Form, InboxOrder, Phase, Purpose, Why},
+    record::{Assignment, Desired, Flow, FormerDocument, InboxOrder, Phase, Purpose, Why},
     session::Timing,
     token::Token,
 };
@@ -108,7 +108,7 @@ impl Harness {
             ["resume", flow] => self.resume(flow),
             ["update", flows] => each(flows).for_each(|flow| self.change(&flow, update)),
             ["restart", flow] => self.change(flow, |order| order.flow.restarts += 1),
-            ["wish", flow, to] => self.change(flow, |order| order.flow.wish = Some(node(to))),
+            ["wish", flow, to] => self.change(flow, |order| order.flow.requested_node = Some(node(to))),
             ["weigh", flow, weight] => self.change(flow, |order| weigh(order, weight.parse().unwrap())),
             ["revert", flow] => self.change(flow, revert),
             ["take", flows] => each(flows).for_each(|flow| self.take(&flow)),
@@ -330,7 +330,7 @@ impl Harness {
         let session = session.expect("a session to give it to");
         let mut assignment = Assignment::first(node("n1"), session, 1, purpose, Revision(self.revision), Why::New);
         assignment.token.epoch = epoch;
-        assignment.quiet.alone = epoch == 1;
+        assignment.fenced_before.alone = epoch == 1;
         self.put(&id(flow), InboxOrder { assignment, flow: Flow { desired, ..record(flow, strict) } });
     }
 
@@ -510,7 +510,7 @@ fn revert(order: &mut InboxOrder) {
 fn re_sink(order: &mut InboxOrder) {
     let document = order.flow.document.clone();
     let until = order.assignment.generation;
-    order.flow.earlier.push(Form { document, until });
+    order.flow.former_documents.push(FormerDocument { document, until });
     order.assignment.generation = Revision(until.0 + 1);
     if let Sink::Sqlite(sink) = &mut order.flow.document.sink {
         sink.path += "1";
@@ -519,10 +519,10 @@ fn re_sink(order: &mut InboxOrder) {
 
 /// And changed back.
 fn un_sink(order: &mut InboxOrder) {
-    let first = order.flow.earlier[0].document.clone();
+    let first = order.flow.former_documents[0].document.clone();
     re_sink(order);
     order.flow.document = first;
-    order.flow.earlier.remove(0);
+    order.flow.former_documents.remove(0);
 }
 
 fn weigh(order: &mut InboxOrder, weight: u32) {

@@ -383,7 +383,7 @@ impl World {
         let holds = assignment.purpose == Purpose::Run && assignment.phase == Phase::Held;
         match what {
             0..60 if holds => self.change(flow, |order| order.flow.restarts += 1),
-            60..90 if holds => self.change(flow, |order| order.flow.wish = NodeName::new("n2").ok()),
+            60..90 if holds => self.change(flow, |order| order.flow.requested_node = NodeName::new("n2").ok()),
             90..140 if holds => {
                 self.target_gone = what > 120;
                 self.change(flow, |order| order.assignment.phase = leaving());

@@ -123,10 +123,10 @@ impl Episode {
         let store = self.world.store();
         let mut loads = vec![0; NODES as usize];
         for records in Records::all(store) {
-            let situation = records.lifecycle(store);
-            let settled = matches!(situation, Lifecycle::Running { stale: false, .. } | Lifecycle::Stopped);
-            assert!(settled, "{} is {situation:?}", records.id);
-            if let (Lifecycle::Running { node, .. }, Some(a)) = (situation, records.assignment) {
+            let lifecycle = records.lifecycle(store);
+            let settled = matches!(lifecycle, Lifecycle::Running { stale: false, .. } | Lifecycle::Stopped);
+            assert!(settled, "{} is {lifecycle:?}", records.id);
+            if let (Lifecycle::Running { node, .. }, Some(a)) = (lifecycle, records.assignment) {
                 assert_eq!((&a.value.phase, a.value.purpose), (&Phase::Held, Purpose::Run));
                 assert_eq!(store.session(&node), Some::<SessionId>(a.value.session));
                 // What a person placed stays where it is; the rest makes up for it if it can.

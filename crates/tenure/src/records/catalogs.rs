@@ -90,5 +90,5 @@ fn with_document(state: &ClusterState, seen: Option<Seen<'_>>, document: &Docume
     }
     let Some(seen) = seen else { return Ok(Flow::new(document.clone())) };
     let changed = requests::applied(Some(seen), document)?;
-    Ok(changed.map_or_else(|| Flow { wish: None, ..seen.flow.clone() }, |(_, flow)| flow))
+    Ok(changed.map_or_else(|| Flow { requested_node: None, ..seen.flow.clone() }, |(_, flow)| flow))
 }

@@ -20,8 +20,8 @@ fn standing_on(flow: &FlowId, node: &NodeName, session: SessionId, order: Revisi
 
 /// Gives the flow to the node that its order names, with the next epoch, in one commit. None if
 /// the order names nobody.
-pub fn hand_over(flow: &FlowId, order: &InboxOrder, revision: Revision, quiet: FencedBefore) -> Option<Txn> {
-    let mine = order.assignment.released(quiet);
+pub fn hand_over(flow: &FlowId, order: &InboxOrder, revision: Revision, fenced_before: FencedBefore) -> Option<Txn> {
+    let mine = order.assignment.released(fenced_before);
     let Phase::Leaving { to, to_session, why } = &order.assignment.phase else { return None };
     let next = mine.next(to.clone(), *to_session, mine.token.lineage, Purpose::Run, mine.generation, why.clone());
     let next_order = InboxOrder { assignment: next, flow: order.flow.clone() };
@@ -43,10 +43,10 @@ pub fn target_key(order: &InboxOrder) -> Option<Key> {
 }
 
 /// Lets the flow go, and says what was over by then.
-pub fn release(flow: &FlowId, order: &InboxOrder, revision: Revision, quiet: FencedBefore) -> Txn {
+pub fn release(flow: &FlowId, order: &InboxOrder, revision: Revision, fenced_before: FencedBefore) -> Txn {
     let mine = &order.assignment;
     standing_on(flow, &mine.node, mine.session, revision)
-        .put(keys::assignment(flow), encode(&mine.released(quiet)))
+        .put(keys::assignment(flow), encode(&mine.released(fenced_before)))
         .delete(keys::order(&mine.node, flow))
 }
 
@@ -64,8 +64,8 @@ pub fn checkpoint(flow: &FlowId, seen: Option<Revision>, checkpoint: &Checkpoint
 }
 
 /// Writes down what is over of the flow's past.
-pub fn note(flow: &FlowId, order: &InboxOrder, revision: Revision, quiet: FencedBefore) -> Txn {
-    let assignment = Assignment { quiet, ..order.assignment.clone() };
+pub fn note(flow: &FlowId, order: &InboxOrder, revision: Revision, fenced_before: FencedBefore) -> Txn {
+    let assignment = Assignment { fenced_before, ..order.assignment.clone() };
     let order = InboxOrder { assignment, flow: order.flow.clone() };
     let mine = &order.assignment;
     standing_on(flow, &mine.node, mine.session, revision)
@@ -86,6 +86,7 @@ pub fn conclude(
     let verdict = StopRecord { outcome, generation: order.assignment.generation, token, forced };
     let mine = &order.assignment;
     // The fence of every form was raised above everybody, or somebody did not insist.
-    let quiet = if forced { mine.lost().quiet } else { FencedBefore { before: mine.generation, alone: true } };
-    release(flow, order, revision, quiet).put(keys::verdict(flow), encode(&verdict))
+    let fenced_before =
+        if forced { mine.lost().fenced_before } else { FencedBefore { before: mine.generation, alone: true } };
+    release(flow, order, revision, fenced_before).put(keys::verdict(flow), encode(&verdict))
 }

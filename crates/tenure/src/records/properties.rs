@@ -12,8 +12,8 @@ use serde::{Serialize, de::DeserializeOwned};
 use tenure_core::{
     id::{FlowId, NodeName, Revision, SessionId},
     record::{
-        Assignment, Cordon, Desired, FencedBefore, Flow, Form, InboxOrder, Node, Outcome, Past, Phase, Purpose,
-        StopRecord, Why,
+        Assignment, Cordon, Desired, FencedBefore, Flow, FormerDocument, InboxOrder, Node, Outcome, Past, Phase,
+        Purpose, StopRecord, Why,
     },
     token::{Holder, Token},
 };
@@ -65,7 +65,7 @@ prop_compose! {
             session: SessionId(session),
             purpose: if close { Purpose::Close } else { Purpose::Run },
             generation: Revision(generation),
-            quiet: FencedBefore { before: Revision(before), alone },
+            fenced_before: FencedBefore { before: Revision(before), alone },
             past: past.into_iter().map(|(epoch, node, why)| Past { epoch, node, why }).collect(),
         }
     }
@@ -75,11 +75,11 @@ prop_compose! {
     fn a_flow()(
         document in any_document(), desired in select(vec![Desired::Run, Desired::Suspended, Desired::Terminated]),
         (origin, restarts, forget, force) in (any::<u64>(), any::<u64>(), any::<bool>(), any::<bool>()),
-        wish in option::of(a_node_name()), earlier in vec((any_document(), any::<u64>()), 0..3),
+        requested_node in option::of(a_node_name()), former_documents in vec((any_document(), any::<u64>()), 0..3),
     ) -> Flow {
-        let form = |(document, until)| Form { document, until: Revision(until) };
-        let earlier = earlier.into_iter().map(form).collect();
-        Flow { desired, origin, restarts, wish, forget, force, earlier, ..Flow::new(document) }
+        let form = |(document, until)| FormerDocument { document, until: Revision(until) };
+        let former_documents = former_documents.into_iter().map(form).collect();
+        Flow { desired, origin, restarts, requested_node, forget, force, former_documents, ..Flow::new(document) }
     }
 }
 

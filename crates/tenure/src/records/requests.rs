@@ -7,7 +7,7 @@ use tenure_core::{
     cluster_state::{ClusterState, Stored},
     flow::{Document, promise::stops_on_lease_loss, state::answers},
     id::{FlowId, NodeName, Revision},
-    record::{Assignment, Cordon, Desired, FORMS_MAX, FencedBefore, Flow, Form, StopRecord},
+    record::{Assignment, Cordon, Desired, FORMER_DOCUMENTS_MAX, FencedBefore, Flow, FormerDocument, StopRecord},
 };
 use tenure_store::{Txn, VALUE_MAX, state::RESTORE_PACE};
 
@@ -29,7 +29,7 @@ pub struct Seen<'a> {
     /// The stop that is asked for was answered without a sink's word.
     pub forced: bool,
     /// What is over of the flow's past, as far as the store knows.
-    pub quiet: FencedBefore,
+    pub fenced_before: FencedBefore,
 }
 
 impl<'a> Seen<'a> {
@@ -37,13 +37,19 @@ impl<'a> Seen<'a> {
     pub fn new(flow: &'a Flow, at: Revision, verdict: Option<&StopRecord>, has: Option<&Assignment>) -> Seen<'a> {
         let answer = verdict.filter(|_| flow.desired.outcome().is_some_and(|outcome| answers(verdict, outcome, at)));
         let forced = answer.is_some_and(|verdict| verdict.forced);
-        Seen { flow, at, at_rest: answer.is_some() && !forced, forced, quiet: has.map(|a| a.quiet).unwrap_or_default() }
+        Seen {
+            flow,
+            at,
+            at_rest: answer.is_some() && !forced,
+            forced,
+            fenced_before: has.map(|a| a.fenced_before).unwrap_or_default(),
+        }
     }
 
     /// The same, by a cluster state. A verdict that it does not show yet is no loss, because the less is taken for
     /// settled.
     pub fn within(state: &ClusterState, id: &FlowId, there: &'a Stored<Arc<Flow>>) -> Seen<'a> {
-        let verdict = state.verdicts.get(id).map(|verdict| &verdict.value);
+        let verdict = state.stop_records.get(id).map(|verdict| &verdict.value);
         Seen::new(&there.value, there.modified, verdict, state.assignments.get(id).map(|a| &*a.value))
     }
 }
@@ -62,8 +68,8 @@ pub fn applied(seen: Option<Seen<'_>>, document: &Document) -> Result<Option<(Ap
     if there.document == *document {
         return Ok(None);
     }
-    let earlier = if at_rest { Vec::new() } else { earlier(seen, document)? };
-    let flow = Flow { document: document.clone(), earlier, wish: None, ..there.clone() };
+    let former_documents = if at_rest { Vec::new() } else { former_documents(seen, document)? };
+    let flow = Flow { document: document.clone(), former_documents, requested_node: None, ..there.clone() };
     if encode(&flow).len() > RECORD_MAX {
         return Err(Refusal::NotNow(format!(
             "{} and what it was before its sink was changed take more than {RECORD_MAX} bytes together; suspend and \
@@ -75,21 +81,21 @@ pub fn applied(seen: Option<Seen<'_>>, document: &Document) -> Result<Option<(Ap
 }
 
 /// What a holder may still be acting by, once the document is `next`.
-fn earlier(seen: Seen<'_>, next: &Document) -> Result<Vec<Form>, Refusal> {
-    let Seen { flow: there, at, quiet, .. } = seen;
-    let mut earlier = there.earlier.clone();
-    earlier.retain(|form| form.until >= quiet.before);
-    earlier.retain(|form| !acts_alike(&form.document, &there.document));
-    earlier.push(Form { document: there.document.clone(), until: at });
-    earlier.retain(|form| !acts_alike(&form.document, next));
-    if earlier.len() > FORMS_MAX {
+fn former_documents(seen: Seen<'_>, next: &Document) -> Result<Vec<FormerDocument>, Refusal> {
+    let Seen { flow: there, at, fenced_before, .. } = seen;
+    let mut former_documents = there.former_documents.clone();
+    former_documents.retain(|form| form.until >= fenced_before.before);
+    former_documents.retain(|form| !acts_alike(&form.document, &there.document));
+    former_documents.push(FormerDocument { document: there.document.clone(), until: at });
+    former_documents.retain(|form| !acts_alike(&form.document, next));
+    if former_documents.len() > FORMER_DOCUMENTS_MAX {
         return Err(Refusal::NotNow(format!(
-            "the sink of {} was changed {FORMS_MAX} times since it last stopped, and each has to be fenced off when it \
+            "the sink of {} was changed {FORMER_DOCUMENTS_MAX} times since it last stopped, and each has to be fenced off when it \
              stops; suspend and resume it first",
             next.id
         )));
     }
-    Ok(earlier)
+    Ok(former_documents)
 }
 
 /// True if a holder that goes by the one document can do nothing that one which goes by the other
@@ -132,13 +138,13 @@ pub fn changed(
         FlowChange::Terminate { force } => Ok(stopped(seen, Desired::Terminated, *force)),
         FlowChange::Resume if there.desired == Desired::Run => Ok(None),
         FlowChange::Resume => {
-            let earlier = if seen.at_rest { Vec::new() } else { there.earlier.clone() };
+            let former_documents = if seen.at_rest { Vec::new() } else { there.former_documents.clone() };
             Ok(Some(Flow {
                 desired: Desired::Run,
                 force: false,
                 completed: false,
-                earlier,
-                wish: None,
+                former_documents,
+                requested_node: None,
                 ..there.clone()
             }))
         }
@@ -147,11 +153,11 @@ pub fn changed(
         }
         FlowChange::Restart { from_start } => {
             let origin = if *from_start { fresh_origin(there, lineage, now) } else { there.origin };
-            Ok(Some(Flow { restarts: there.restarts + 1, origin, wish: None, ..there.clone() }))
+            Ok(Some(Flow { restarts: there.restarts + 1, origin, requested_node: None, ..there.clone() }))
         }
         // A wish is part of one revision of the record, carried out or passed over with it: the same
         // wish again is a new one. That the flow is there already is for the caller to see.
-        FlowChange::Move { to } => Ok(Some(Flow { wish: Some(to.clone()), ..there.clone() })),
+        FlowChange::Move { to } => Ok(Some(Flow { requested_node: Some(to.clone()), ..there.clone() })),
         FlowChange::Forget { force } if there.forget => Ok(stopped(seen, Desired::Terminated, *force)),
         FlowChange::Forget { force } => Ok(Some(forgotten(there, *force))),
     }
@@ -170,7 +176,7 @@ fn leaves_the_transfer_alone(there: &Flow, change: &FlowChange) -> bool {
 /// The record of a flow that is to be removed. There is no asking once more when it is gone, so an earlier force does
 /// not count.
 pub fn forgotten(there: &Flow, force: bool) -> Flow {
-    Flow { desired: Desired::Terminated, forget: true, force, wish: None, ..there.clone() }
+    Flow { desired: Desired::Terminated, forget: true, force, requested_node: None, ..there.clone() }
 }
 
 /// True while a stop is under way that was asked for with force.
@@ -184,7 +190,7 @@ fn stopped(seen: Seen<'_>, desired: Desired, force: bool) -> Option<Flow> {
     let there = seen.flow;
     let force = force || is_being_forced(seen);
     let is_so = there.desired == desired && there.force == force;
-    (!is_so).then(|| Flow { desired, force, wish: None, ..there.clone() })
+    (!is_so).then(|| Flow { desired, force, requested_node: None, ..there.clone() })
 }
 
 /// Writes a flow record over the one that was seen.
@@ -221,7 +227,7 @@ mod tests {
     const OTHER: &str = r#"{"sqlite": {"path": "y.db", "table": "t"}}"#;
 
     fn running(flow: &Flow) -> Seen<'_> {
-        Seen { flow, at: Revision(7), at_rest: false, forced: false, quiet: FencedBefore::default() }
+        Seen { flow, at: Revision(7), at_rest: false, forced: false, fenced_before: FencedBefore::default() }
     }
 
     fn apply(there: &Flow, sink: &str) -> Flow {
@@ -242,32 +248,36 @@ mod tests {
         let mut relabelled = flow(ONE).document;
         relabelled.labels.insert("a".into(), "b".into());
         let (effect, kept) = applied(Some(running(&flow(ONE))), &relabelled).unwrap().unwrap();
-        assert_eq!((effect, kept.earlier), (ApplyEffect::Updated, vec![]));
+        assert_eq!((effect, kept.former_documents), (ApplyEffect::Updated, vec![]));
     }
 
     #[test]
     fn a_sink_that_was_left_is_remembered_until_the_flow_has_stopped() {
         let moved = apply(&flow(ONE), OTHER);
-        assert_eq!(moved.earlier, [Form { document: flow(ONE).document, until: Revision(7) }]);
+        assert_eq!(moved.former_documents, [FormerDocument { document: flow(ONE).document, until: Revision(7) }]);
         let back = apply(&moved, ONE);
-        assert_eq!(back.earlier, [Form { document: flow(OTHER).document, until: Revision(7) }], "each place once");
+        assert_eq!(
+            back.former_documents,
+            [FormerDocument { document: flow(OTHER).document, until: Revision(7) }],
+            "each place once"
+        );
 
         let suspended = change(&moved, &FlowChange::Suspend { force: false }).unwrap().unwrap();
-        assert_eq!(suspended.earlier, moved.earlier);
+        assert_eq!(suspended.former_documents, moved.former_documents);
         let id = FlowId::new("a").unwrap();
         let resumed = |at_rest| {
             changed(&id, Seen { at_rest, ..running(&suspended) }, &FlowChange::Resume, 0, Revision(12))
                 .unwrap()
                 .unwrap()
-                .earlier
+                .former_documents
         };
-        assert_eq!((resumed(false), resumed(true)), (moved.earlier, vec![]));
+        assert_eq!((resumed(false), resumed(true)), (moved.former_documents, vec![]));
     }
 
     #[test]
     fn another_table_beside_the_same_fence_is_nothing_to_remember() {
         let moved = apply(&flow(ONE), &ONE.replace("\"t\"", "\"u\""));
-        assert_eq!(moved.earlier, []);
+        assert_eq!(moved.former_documents, []);
     }
 
     #[test]
@@ -275,13 +285,13 @@ mod tests {
         let mut strict = flow(ONE).document;
         strict.supervision.on_lease_loss = Some(tenure_core::flow::OnLeaseLoss::Stop);
         let (_, strict) = applied(Some(running(&flow(ONE))), &strict).unwrap().unwrap();
-        assert_eq!((strict.origin, strict.earlier.len()), (4, 1));
+        assert_eq!((strict.origin, strict.former_documents.len()), (4, 1));
     }
 
     #[test]
     fn sinks_that_were_left_are_not_collected_without_end() {
         let place = |n: usize| ONE.replace("x.db", &format!("{n}.db"));
-        let many = (0..FORMS_MAX).fold(flow(ONE), |there, n| apply(&there, &place(n)));
+        let many = (0..FORMER_DOCUMENTS_MAX).fold(flow(ONE), |there, n| apply(&there, &place(n)));
         let refused = applied(Some(running(&many)), &flow(OTHER).document);
         assert!(
             matches!(&refused, Err(Refusal::NotNow(why)) if why.contains("suspend and resume it first")),
@@ -330,11 +340,11 @@ mod tests {
     #[test]
     fn what_is_known_to_be_over_is_not_remembered() {
         let moved = apply(&flow(ONE), OTHER);
-        let quiet = FencedBefore { before: Revision(8), alone: true };
-        let seen = Seen { at: Revision(9), quiet, ..running(&moved) };
+        let fenced_before = FencedBefore { before: Revision(8), alone: true };
+        let seen = Seen { at: Revision(9), fenced_before, ..running(&moved) };
         let third = ONE.replace("x.db", "z.db");
         let (_, third) = applied(Some(seen), &flow(&third).document).unwrap().unwrap();
-        assert_eq!(third.earlier, [Form { document: flow(OTHER).document, until: Revision(9) }]);
+        assert_eq!(third.former_documents, [FormerDocument { document: flow(OTHER).document, until: Revision(9) }]);
     }
 
     #[test]

@@ -66,10 +66,11 @@ fn lost(entry: &Entry) -> Result<Txn, Undecodable> {
 fn anew(entry: &Entry, id: &FlowId, heeded: Option<Revision>) -> Result<Txn, Undecodable> {
     let flow: Flow = decode(&entry.value)?;
     // A wish is as young as its record.
-    let wish = flow.wish.filter(|_| heeded.is_none_or(|generation| generation < core_revision(entry.modified)));
+    let requested_node =
+        flow.requested_node.filter(|_| heeded.is_none_or(|generation| generation < core_revision(entry.modified)));
     let txn = if heeded.is_some() { Txn::new() } else { never_mind_who(id) };
     let txn = txn.guard(Guard::Unchanged(entry.key.clone(), entry.modified));
-    Ok(txn.put(entry.key.clone(), encode(&Flow { wish, ..flow })))
+    Ok(txn.put(entry.key.clone(), encode(&Flow { requested_node, ..flow })))
 }
 
 /// Nobody has the flow by the backup. Somebody may have got it since.
@@ -83,7 +84,7 @@ fn never_mind_who(flow: &FlowId) -> Txn {
         phase: Phase::Released,
         generation: Revision(0),
         why: Why::Released,
-        quiet: FencedBefore::default(),
+        fenced_before: FencedBefore::default(),
         past: Vec::new(),
     };
     Txn::new().guard(Guard::Absent(key.clone())).put(key, encode(&nobody))
@@ -115,16 +116,16 @@ mod tests {
         store.read(vec!["".into()]).now_or_never().unwrap().unwrap()
     }
 
-    fn flow(id: &FlowId, wish: Option<&NodeName>) -> Flow {
+    fn flow(id: &FlowId, requested_node: Option<&NodeName>) -> Flow {
         let document = format!(
             r#"{{"id": "{id}", "source": {{"tcp": {{"address": "h:1"}}}}, "codec": {{"lines": {{}}}},
                 "sink": {{"sqlite": {{"path": "x.db", "table": "t"}}}}}}"#
         );
-        Flow { wish: wish.cloned(), ..Flow::new(serde_json::from_str(&document).unwrap()) }
+        Flow { requested_node: requested_node.cloned(), ..Flow::new(serde_json::from_str(&document).unwrap()) }
     }
 
-    fn put_flow(id: &FlowId, wish: Option<&NodeName>) -> Txn {
-        Txn::new().put(keys::flow(id), encode(&flow(id, wish)))
+    fn put_flow(id: &FlowId, requested_node: Option<&NodeName>) -> Txn {
+        Txn::new().put(keys::flow(id), encode(&flow(id, requested_node)))
     }
 
     fn restored(store: &Memory, clock: u64) {
@@ -165,8 +166,8 @@ mod tests {
         let state = store.state();
         assert!([&held, &stopped].iter().all(|flow| state.get(&keys::flow(flow)).unwrap().modified > before));
         let now = |flow| decode::<Assignment>(&state.get(&keys::assignment(flow)).unwrap().value).unwrap();
-        assert_eq!((now(&held).phase, now(&held).quiet.alone), (Phase::Released, false));
-        assert_eq!((now(&stopped).phase, now(&stopped).quiet.alone), (Phase::Released, false));
+        assert_eq!((now(&held).phase, now(&held).fenced_before.alone), (Phase::Released, false));
+        assert_eq!((now(&stopped).phase, now(&stopped).fenced_before.alone), (Phase::Released, false));
         assert!(state.get(&keys::order(&node, &held)).is_none());
         assert!(state.get(&keys::verdict(&stopped)).is_none());
         assert!(state.get(&keys::flow(&held)).is_some());
@@ -185,8 +186,9 @@ mod tests {
         commit(&store, put(put(Txn::new(), &made, written(&made)), &asked, Revision(written(&asked).0 - 1)));
         restored(&store, 9);
         let state = store.state();
-        let wish = |id: &FlowId| decode::<Flow>(&state.get(&keys::flow(id)).unwrap().value).unwrap().wish;
-        assert_eq!(ids.map(wish), [None, Some(node.clone()), Some(node.clone())]);
+        let requested_node =
+            |id: &FlowId| decode::<Flow>(&state.get(&keys::flow(id)).unwrap().value).unwrap().requested_node;
+        assert_eq!(ids.map(requested_node), [None, Some(node.clone()), Some(node.clone())]);
         // Nothing else of the record is lost.
         assert_eq!(decode::<Flow>(&state.get(&keys::flow(&asked)).unwrap().value), Ok(flow(&asked, Some(&node))));
     }

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tenure_core::{
     cluster_state::ClusterState,
+    failure_detector::Incarnation,
     id::{NodeName, SessionId},
-    motion::Life,
     record::Node,
 };
 use tenure_store::{Committed, Entry, Guard, LeaseId, Revision, Store, Txn, Unavailable};
@@ -110,13 +110,13 @@ pub async fn mark_leaving(
 /// Says in a node's record whether its process seems gone; none if it says so already, or that life is over. Its
 /// lease stays, and with it the time that strict flows wait. The office of a suspect is vacant at once: the coordinator that had
 /// it can write nothing without it.
-pub fn suspect(life: &Life, suspected: bool, cluster_state: &ClusterState) -> Option<Txn> {
-    let has_office = suspected && cluster_state.has_office(&life.node);
-    let node = cluster_state.life(&life.node, life.session)?;
+pub fn suspect(incarnation: &Incarnation, suspected: bool, cluster_state: &ClusterState) -> Option<Txn> {
+    let has_office = suspected && cluster_state.has_office(&incarnation.node);
+    let node = cluster_state.incarnation(&incarnation.node, incarnation.session)?;
     if node.value.suspected == suspected && !has_office {
         return None;
     }
-    let (key, lease) = (keys::node(&life.node), LeaseId(node.value.lease));
+    let (key, lease) = (keys::node(&incarnation.node), LeaseId(node.value.lease));
     let record = Node { suspected, ..Node::clone(&node.value) };
     let unchanged = Guard::Unchanged(key.clone(), store_revision(node.modified));
     let txn = Txn::new().guard(unchanged).put_leased(key, encode(&record), lease);

@@ -74,7 +74,7 @@ pub struct NodeParts {
     pub inputs: mpsc::UnboundedReceiver<Input>,
     /// The sending half.
     pub to_node: mpsc::UnboundedSender<Input>,
-    /// Where news goes.
+    /// Where reports go.
     pub reporter: Reporter,
 }
 
@@ -237,27 +237,27 @@ impl Shell {
                 self.inbox.reopen();
             }
             Effect::Validity(until) => self.validity.set(until),
-            Effect::Start(flow, token, order, quiet) => self.start_flow(flow, token, &order, quiet),
+            Effect::Start(flow, token, order, fenced_before) => self.start_flow(flow, token, &order, fenced_before),
             Effect::Halt { flow, token, flush, by } => self.pipelines.halt(flow, token, flush, by),
             Effect::Abort(flow) => self.world.end(&format!(
                 "the pipeline of {flow} blocks its thread and does not end, and no other node may read that flow meanwhile"
             )),
-            Effect::CloseFence(flow, token, order, quiet) => self.close_fence(flow, token, &order, quiet),
-            Effect::HandOver(flow, order, revision, quiet) => {
-                let txn = handover::hand_over(&flow, &order, revision, quiet);
-                let txn = txn.unwrap_or_else(|| handover::release(&flow, &order, revision, quiet));
+            Effect::CloseFence(flow, token, order, fenced_before) => self.close_fence(flow, token, &order, fenced_before),
+            Effect::HandOver(flow, order, revision, fenced_before) => {
+                let txn = handover::hand_over(&flow, &order, revision, fenced_before);
+                let txn = txn.unwrap_or_else(|| handover::release(&flow, &order, revision, fenced_before));
                 self.post(Letter { flow, revision, txn, target: handover::target_key(&order) });
             }
-            Effect::Release(flow, order, revision, quiet) => {
-                let txn = handover::release(&flow, &order, revision, quiet);
+            Effect::Release(flow, order, revision, fenced_before) => {
+                let txn = handover::release(&flow, &order, revision, fenced_before);
                 self.post(Letter { flow, revision, txn, target: None });
             }
-            Effect::Outgrow(flow, order, revision, quiet, stored) => {
-                let txn = handover::release(&flow, &order, revision, quiet);
+            Effect::Outgrow(flow, order, revision, fenced_before, stored) => {
+                let txn = handover::release(&flow, &order, revision, fenced_before);
                 self.outgrow(Letter { flow, revision, txn, target: None }, stored);
             }
-            Effect::Note(flow, order, revision, quiet) => {
-                let txn = handover::note(&flow, &order, revision, quiet);
+            Effect::Note(flow, order, revision, fenced_before) => {
+                let txn = handover::note(&flow, &order, revision, fenced_before);
                 self.post(Letter { flow, revision, txn, target: None });
             }
             Effect::Complete(flow, order, revision) => {
@@ -417,10 +417,10 @@ impl Shell {
         }));
     }
 
-    fn start_flow(&self, flow: FlowId, token: Token, order: &InboxOrder, quiet: FencedBefore) {
+    fn start_flow(&self, flow: FlowId, token: Token, order: &InboxOrder, fenced_before: FencedBefore) {
         match order.flow.document.clone().check() {
             Ok(spec) => {
-                self.fence_off_earlier(&flow, token, order, quiet);
+                self.fence_off_former_sinks(&flow, token, order, fenced_before);
                 self.pipelines.start(self.grant(flow, token, order.flow.origin, &spec), Arc::new(spec));
             }
             Err(problems) => {

@@ -12,7 +12,7 @@ use serde::Serialize;
 use tenure_connect::world::World;
 use tenure_core::{
     catalog::CatalogStatus,
-    motion::{Dialed, Motion},
+    failure_detector::{Dialed, FailureReport},
     record::Node,
 };
 use tenure_store_embedded::{AppInbox, Incoming};
@@ -26,7 +26,7 @@ use tracing::{debug, warn};
 
 use super::{
     engine::{Engine, StatusSender},
-    motions::{Heard, Neighbours},
+    failure_detector::{Heard, Neighbours},
     reporter::{Newcomers, Push},
 };
 use crate::{read_model::ReadModel, status::NodeReport};
@@ -152,8 +152,8 @@ impl Neighbours for Neighbourhood {
         Box::pin(async move { dial(&address).await })
     }
 
-    fn tell(&self, motion: &Motion) {
-        tell_all(&self.senders, motion);
+    fn tell(&self, failure: &FailureReport) {
+        tell_all(&self.senders, failure);
     }
 
     fn succeed(&self, node: &Node) -> BoxFuture<'static, ()> {

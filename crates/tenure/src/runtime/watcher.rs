@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use tenure_connect::world::World;
-use tenure_core::{cluster_state::Fact, id::Revision, mirror::WatchEvent, session::Hearing};
+use tenure_core::{cluster_state::Fact, id::Revision, mirror::WatchEvent, session::StallDetector};
 use tenure_store::{Change, Key, Store, Watch};
 use tokio::sync::{mpsc, watch};
 use tracing::warn;
@@ -29,7 +29,7 @@ pub struct Watcher {
     committed: watch::Receiver<Revision>,
     watch: Option<Box<dyn Watch>>,
     seen: Option<tenure_store::Revision>,
-    hearing: Hearing,
+    hearing: StallDetector,
 }
 
 impl Watcher {
@@ -42,7 +42,7 @@ impl Watcher {
         prefixes: Vec<Key>,
         committed: watch::Receiver<Revision>,
     ) -> Watcher {
-        Watcher { what, world, store, prefixes, committed, watch: None, seen: None, hearing: Hearing::default() }
+        Watcher { what, world, store, prefixes, committed, watch: None, seen: None, hearing: StallDetector::default() }
     }
 
     /// The next changes. A watch that was opened again goes on where the former one was, or begins

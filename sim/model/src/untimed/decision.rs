@@ -119,7 +119,7 @@ fn read(store: &Store) -> Vec<Fact> {
     facts.extend(cluster_state.flows.into_iter().map(|(id, flow)| Fact::Flow(id, Some(flow))));
     facts.extend(cluster_state.nodes.into_iter().map(|(name, node)| Fact::Node(name, Some(node))));
     facts.extend(cluster_state.assignments.into_iter().map(|(id, assignment)| Fact::Assignment(id, Some(assignment))));
-    facts.extend(cluster_state.verdicts.into_iter().map(|(id, verdict)| Fact::Verdict(id, Some(verdict))));
+    facts.extend(cluster_state.stop_records.into_iter().map(|(id, verdict)| Fact::StopRecord(id, Some(verdict))));
     facts
 }
 
@@ -180,7 +180,7 @@ mod tests {
         };
         Store {
             lineage: 1,
-            flow: Wanted { stop, wish: None, modified: Revision(1) },
+            flow: Wanted { stop, requested_node: None, modified: Revision(1) },
             nodes: [Some(SessionId(1)), Some(SessionId(2))],
             office: Some((0, OFFICE)),
             assignment: Some((assigned, Revision(1))),

@@ -53,7 +53,7 @@ impl Model for Protocol {
         };
         let store = Store {
             lineage: 1,
-            flow: Wanted { stop: false, wish: None, modified: Revision(1) },
+            flow: Wanted { stop: false, requested_node: None, modified: Revision(1) },
             nodes: [Some(SessionId(1)), Some(SessionId(2))],
             office: Some((0, Revision(1))),
             assignment: None,

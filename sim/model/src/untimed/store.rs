@@ -176,11 +176,11 @@ impl Protocol {
         match step {
             Step::AskStop => (left.stops, store.flow.stop) = (left.stops - 1, true),
             Step::AskRun => (left.resumes, store.flow.stop) = (left.resumes - 1, false),
-            Step::AskMove(node) => (left.moves, store.flow.wish) = (left.moves - 1, Some(*node)),
+            Step::AskMove(node) => (left.moves, store.flow.requested_node) = (left.moves - 1, Some(*node)),
             _ => return,
         }
         if !matches!(step, Step::AskMove(_)) {
-            store.flow.wish = None;
+            store.flow.requested_node = None;
         }
         store.flow.modified = store.next_flow_revision();
     }

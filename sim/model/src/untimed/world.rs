@@ -75,7 +75,7 @@ pub struct Wanted {
     /// Suspended, or to run.
     pub stop: bool,
     /// On this node.
-    pub wish: Option<Node>,
+    pub requested_node: Option<Node>,
     /// When that was last written.
     pub modified: Revision,
 }

@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use super::{Case, CatalogCommit, reader::Reader};
+use super::{CatalogCase, CatalogCommit, reader::Reader};
 use crate::{
     catalog::{
         Activity, CatalogSync, Wave,
@@ -22,7 +22,7 @@ const BYTES_MAX: usize = 256 * 1024;
 
 impl Reader {
     /// None if nothing is to be written now.
-    pub(super) fn decide(&mut self, case: Case<'_>) -> Option<CatalogCommit> {
+    pub(super) fn decide(&mut self, case: CatalogCase<'_>) -> Option<CatalogCommit> {
         if case.catalog.value.forget {
             return Some(self.wind_up(case));
         }
@@ -49,7 +49,7 @@ impl Reader {
     }
 
     /// Removes the flows of a catalog that a person has removed with them, and then the catalog.
-    fn wind_up(&self, Case { known, sync, .. }: Case<'_>) -> CatalogCommit {
+    fn wind_up(&self, CatalogCase { known, sync, .. }: CatalogCase<'_>) -> CatalogCommit {
         let left = known.state.flows.iter().filter(|(_, flow)| is_kept_by(&flow.value, &self.owner));
         let remove = removable(known.state, left.map(|(id, _)| id));
         let sync = (!remove.is_empty()).then(|| sync.clone());
@@ -71,7 +71,7 @@ impl Reader {
         put
     }
 
-    fn changes(&mut self, case: Case<'_>, sync: &mut CatalogSync) -> Vec<Document> {
+    fn changes(&mut self, case: CatalogCase<'_>, sync: &mut CatalogSync) -> Vec<Document> {
         let (state, adopt) = (case.known.state, case.catalog.value.document.adopt);
         self.survey.changed.retain(|id, document| {
             state.flows.get(id).map(|flow| &*flow.value).is_some_and(|flow| {
@@ -85,7 +85,7 @@ impl Reader {
     }
 
     /// What is written of a changed row now, if anything.
-    fn due<'a>(&self, case: Case<'a>, wave: Option<&Wave>, new: &'a Document) -> Option<&'a Document> {
+    fn due<'a>(&self, case: CatalogCase<'a>, wave: Option<&Wave>, new: &'a Document) -> Option<&'a Document> {
         let flow = &case.known.state.flows[&new.id].value;
         if !is_kept_by(flow, &self.owner) {
             // It is adopted as it is, and changed like any other afterwards.
@@ -98,8 +98,8 @@ impl Reader {
     }
 
     /// Replaces a wave that has gone well by the next one, or by none.
-    fn next_wave(&mut self, case: Case<'_>, sync: &mut CatalogSync) {
-        let Case { now, known, catalog, .. } = case;
+    fn next_wave(&mut self, case: CatalogCase<'_>, sync: &mut CatalogSync) {
+        let CatalogCase { now, known, catalog, .. } = case;
         if let Some(wave) = &sync.wave {
             let is_written =
                 !wave.flows.iter().any(|id| self.survey.changed.contains_key(id) && has_turn(case, wave, id));
@@ -117,7 +117,7 @@ impl Reader {
         sync.wave = (!flows.is_empty()).then_some(Wave { flows, since: known.at });
     }
 
-    fn shift_hours(&mut self, Case { now, catalog, .. }: Case<'_>, sync: &mut CatalogSync) {
+    fn shift_hours(&mut self, CatalogCase { now, catalog, .. }: CatalogCase<'_>, sync: &mut CatalogSync) {
         if sync.removed.is_empty() || now.since(self.hour_at) >= HOUR {
             // What is held waits for a person, and not for earlier removals to be forgotten.
             if self.removals.held(sync, catalog.value.document.removals).is_none() {
@@ -129,7 +129,7 @@ impl Reader {
 }
 
 /// True for a flow of the wave that is not written yet. What was decided for one template does not hold for the next.
-fn has_turn(case: Case<'_>, wave: &Wave, id: &FlowId) -> bool {
+fn has_turn(case: CatalogCase<'_>, wave: &Wave, id: &FlowId) -> bool {
     let is_unwritten = || case.known.state.flows.get(id).is_some_and(|flow| flow.modified <= wave.since);
     wave.since >= case.catalog.modified && wave.flows.binary_search(id).is_ok() && is_unwritten()
 }

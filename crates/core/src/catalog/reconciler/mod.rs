@@ -88,7 +88,7 @@ pub struct Reconciler {
 
 /// One catalog at one step.
 #[derive(Clone, Copy)]
-struct Case<'a> {
+struct CatalogCase<'a> {
     now: Moment,
     known: Knowledge<'a>,
     catalog: &'a Stored<Arc<Catalog>>,
@@ -125,7 +125,7 @@ impl Reconciler {
                 self.begun += 1;
                 Reader::new(ReaderId(self.begun), now, office, catalog)
             });
-            reader.step(Case { now, known, catalog, sync: &sync.value }, &mut effects);
+            reader.step(CatalogCase { now, known, catalog, sync: &sync.value }, &mut effects);
         }
         effects
     }

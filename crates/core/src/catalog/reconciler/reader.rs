@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::{Case, Effect, Input, ReaderId};
+use super::{CatalogCase, Effect, Input, ReaderId};
 use crate::{
     catalog::{
         BadRow, Catalog, CatalogStatus, HeldFlows, ListDigest, Listing, Owner, Survey, document::EVERY_MIN,
@@ -104,8 +104,8 @@ impl Reader {
         }
     }
 
-    pub(super) fn step(&mut self, case: Case<'_>, effects: &mut Vec<Effect>) {
-        let Case { now, known, catalog, sync } = case;
+    pub(super) fn step(&mut self, case: CatalogCase<'_>, effects: &mut Vec<Effect>) {
+        let CatalogCase { now, known, catalog, sync } = case;
         if self.awaits().is_some_and(|at| at <= known.at) {
             self.writing = Writing::Next(now);
         }
@@ -139,7 +139,7 @@ impl Reader {
         self.survey.bad.push(row);
     }
 
-    fn take_read(&mut self, Case { now, known, catalog, .. }: Case<'_>) {
+    fn take_read(&mut self, CatalogCase { now, known, catalog, .. }: CatalogCase<'_>) {
         let document = &catalog.value.document;
         let read = match std::mem::replace(&mut self.reading, Reading::Next(now.after(document.every.0))) {
             Reading::Ended(read) => read,
@@ -161,7 +161,7 @@ impl Reader {
         (self.survey, self.read_at) = (survey, Some(now));
     }
 
-    fn status(&self, Case { now, known, catalog, sync }: Case<'_>) -> CatalogStatus {
+    fn status(&self, CatalogCase { now, known, catalog, sync }: CatalogCase<'_>) -> CatalogStatus {
         let is_late = !self.survey.changed.is_empty() && self.wave_at.is_some_and(|at| now.since(at) >= TOLD_AFTER);
         let failed_wave = sync.wave.as_ref().filter(|_| is_late).and_then(|wave| {
             wave.failed(known.activity).map(|down| HeldFlows::new(&down, ListDigest::of(&wave.flows)))

@@ -11,7 +11,7 @@ use crate::{
     },
     id::Revision,
     placement::{Policy, preview},
-    record::{Desired, Form, Node},
+    record::{Desired, FormerDocument, Node},
     token::Holder,
 };
 
@@ -47,7 +47,7 @@ fn flow(id: &FlowId, desired: Desired, request: Option<usize>) -> Flow {
         r#"{{"id":"{id}","source":{{"tcp":{{"address":"h:1"}}}},"codec":{{"lines":{{}}}},"sink":{{"sqlite":{{"path":"x","table":"t"}}}}}}"#
     );
     let document: Document = serde_json::from_str(&json).unwrap();
-    Flow { desired, wish: request.map(name), ..Flow::new(document) }
+    Flow { desired, requested_node: request.map(name), ..Flow::new(document) }
 }
 
 fn any_node() -> impl Strategy<Value = (bool, bool, bool, Option<Cordon>)> {
@@ -152,7 +152,7 @@ fn a_flow_whose_record_an_older_node_cannot_read_goes_to_a_later_one() {
         if id == skips {
             record.document = with(id);
         } else if id == skipped {
-            record.earlier = vec![Form { document: with(id), until: Revision(20) }];
+            record.former_documents = vec![FormerDocument { document: with(id), until: Revision(20) }];
         }
         cluster_state.flows.insert(id.clone(), Stored::fresh(Arc::new(record), Revision(30)));
     }

@@ -152,7 +152,7 @@ fn resealed_records(state: &ClusterState, after: Option<&FlowId>, keyring: &Keyr
         state.flows.range::<FlowId, _>((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded))
     {
         let Some(flow) = resealed(&*there.value, keyring) else { continue };
-        let one = requests::put_flow(id, Some(there.modified), &Flow { wish: None, ..flow });
+        let one = requests::put_flow(id, Some(there.modified), &Flow { requested_node: None, ..flow });
         if txn.ops.len() == APPLY_CHUNK || !txn.has_room_for(&one) {
             break;
         }

@@ -12,7 +12,7 @@ use tenure_core::{
     release::unread,
     transfer::{
         TransferState,
-        rules::{Denial, Ruling, Signal, Verb, decide},
+        rules::{Denial, Signal, SignalDecision, Verb, decide},
     },
 };
 
@@ -75,13 +75,13 @@ impl ServerBackend {
         let records = there.as_ref().map(|flow| Records { id, flow, assignment: None, verdict: verdict.as_ref() });
         match (decide(records, signal), &there) {
             (Err(denial), _) => Ok(Tried::Decided(Err(denial))),
-            (Ok(Ruling::Answer(state)), Some(there)) => {
+            (Ok(SignalDecision::Answer(state)), Some(there)) => {
                 Ok(Tried::Decided(Ok(self.signaled(&there.value, signal, state).await?)))
             }
-            (Ok(Ruling::Wait | Ruling::Answer(_)), _) => {
+            (Ok(SignalDecision::Wait | SignalDecision::Answer(_)), _) => {
                 Ok(Tried::Stopping(there.as_ref().map(|it| it.modified).unwrap_or_default()))
             }
-            (Ok(Ruling::Commit(flow)), _) => {
+            (Ok(SignalDecision::Commit(flow)), _) => {
                 let older = unread(&flow.document, self.read_model.snapshot().records().versions());
                 older.filter(|_| there.is_none()).map_or(Ok(()), |older| Err(Refusal::OlderNode(older)))?;
                 self.commit(requests::put_flow(id, there.as_ref().map(|it| it.modified), &flow))
@@ -109,7 +109,7 @@ impl ServerBackend {
         let mut revisions = self.read_model.revisions();
         let waits = || {
             let known = self.read_model.snapshot();
-            known.revision() < since || decide(Records::find(known.records(), id), signal) == Ok(Ruling::Wait)
+            known.revision() < since || decide(Records::find(known.records(), id), signal) == Ok(SignalDecision::Wait)
         };
         while waits() && revisions.changed().await.is_ok() {}
     }

@@ -30,8 +30,14 @@ impl Shell {
     /// A holder that still writes to a sink that the flow has left is refused there as soon as that can be
     /// done; it is tried for as long as this attempt lasts. Nothing waits for it: a stop raises these
     /// fences again, and insists.
-    pub(super) fn fence_off_earlier(&self, flow: &FlowId, token: Token, order: &InboxOrder, quiet: FencedBefore) {
-        let left: Vec<Document> = order.flow.forms(quiet).skip(1).cloned().collect();
+    pub(super) fn fence_off_former_sinks(
+        &self,
+        flow: &FlowId,
+        token: Token,
+        order: &InboxOrder,
+        fenced_before: FencedBefore,
+    ) {
+        let left: Vec<Document> = order.flow.forms(fenced_before).skip(1).cloned().collect();
         if left.is_empty() {
             return;
         }
@@ -46,9 +52,9 @@ impl Shell {
 
     /// Everywhere at once: the flow may have been moved from one sink to another, and a holder that has
     /// not heard of it writes to the former one.
-    pub(super) fn close_fence(&self, flow: FlowId, token: Token, order: &InboxOrder, quiet: FencedBefore) {
+    pub(super) fn close_fence(&self, flow: FlowId, token: Token, order: &InboxOrder, fenced_before: FencedBefore) {
         let patience = if order.flow.force { FENCE_PATIENCE_FORCED } else { FENCE_PATIENCE };
-        let forms: Vec<Document> = order.flow.forms(quiet).cloned().collect();
+        let forms: Vec<Document> = order.flow.forms(fenced_before).cloned().collect();
         let (this, to_node) = (self.closer(order.flow.origin), self.to_node.clone());
         self.pipelines.spawn(Box::pin(async move {
             let closings = forms.iter().map(|document| this.close(&flow, token, document, patience));

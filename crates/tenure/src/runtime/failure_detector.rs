@@ -1,13 +1,13 @@
 //! What a server hears of other nodes: their news, and the ends of their connections, of which
-//! [`tenure_core::motion`] makes suspicions.
+//! [`tenure_core::failure_detector`] makes suspicions.
 
 use std::{sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use tenure_core::{
     catalog::CatalogStatus,
+    failure_detector::{AGAIN, Dialed, Effect, FailureDetector, FailureReport, Incarnation},
     id::NodeName,
-    motion::{AGAIN, Dialed, Effect, Life, Motion, Motions},
     record::Node,
     token::Holder,
 };
@@ -32,7 +32,7 @@ pub enum Heard {
         report: NodeReport,
     },
     /// Another server finds that a node is gone.
-    Found(Motion),
+    Found(FailureReport),
     /// The coordinator says how a catalog is doing.
     Catalog(Box<CatalogStatus>),
     /// A connection was closed by the other side, or by its kernel. Everything else that came over it was heard before.
@@ -47,13 +47,13 @@ pub trait Neighbours: Send + Sync {
     /// Opens a connection to a node, and closes it.
     fn dial(&self, node: &Node) -> BoxFuture<'static, Dialed>;
     /// Tells every other server, one-way.
-    fn tell(&self, motion: &Motion);
+    fn tell(&self, failure: &FailureReport);
     /// If that node led the store, another one is to do so now.
     fn succeed(&self, node: &Node) -> BoxFuture<'static, ()>;
 }
 
 /// The nodes that are being dialed.
-type Dials = FuturesUnordered<BoxFuture<'static, (Life, Dialed)>>;
+type Dials = FuturesUnordered<BoxFuture<'static, (Incarnation, Dialed)>>;
 
 /// A server, as far as it listens to others.
 #[derive(Clone)]
@@ -75,87 +75,91 @@ pub struct StatusListener {
 impl StatusListener {
     /// Takes in what comes, for as long as the process lives.
     pub async fn listen(self, mut heard: mpsc::Receiver<Heard>) {
-        let mut motions = Motions::new(self.me.clone(), self.holder);
+        let mut detector = FailureDetector::new(self.me.clone(), self.holder);
         let mut dials = Dials::new();
         loop {
-            let again = self.world.sleep(if motions.is_busy() { AGAIN } else { AT_REST });
+            let again = self.world.sleep(if detector.is_busy() { AGAIN } else { AT_REST });
             // In this order, so that a simulated server does the same in every run.
             let effect = tokio::select! {
                 biased;
                 heard = heard.recv() => match heard {
-                    Some(heard) => self.hear(&mut motions, heard),
+                    Some(heard) => self.hear(&mut detector, heard),
                     // The store has stopped, and so will this process.
                     None => std::future::pending().await,
                 },
-                Some((life, how)) = dials.next() => motions.dialed(self.world.now(), life, how),
+                Some((incarnation, how)) = dials.next() => detector.dialed(self.world.now(), incarnation, how),
                 () = again => None,
             };
-            let due = motions.due(self.world.now(), self.read_model.snapshot().records());
+            let due = detector.due(self.world.now(), self.read_model.snapshot().records());
             for effect in effect.into_iter().chain(due) {
                 self.perform(effect, &mut dials);
             }
         }
     }
 
-    fn hear(&self, motions: &mut Motions, heard: Heard) -> Option<Effect> {
+    fn hear(&self, detector: &mut FailureDetector, heard: Heard) -> Option<Effect> {
         match heard {
             Heard::Report { line, report } => {
-                let life = Life { node: report.node.clone(), session: report.session };
-                let effect = motions.heard(line, life, self.read_model.snapshot().records());
+                let incarnation = Incarnation { node: report.node.clone(), session: report.session };
+                let effect = detector.heard(line, incarnation, self.read_model.snapshot().records());
                 self.read_model.reported(self.world.now(), report);
                 return effect;
             }
-            Heard::Found(motion) => motions.told(self.world.now(), motion),
+            Heard::Found(failure) => detector.told(self.world.now(), failure),
             Heard::Catalog(status) => self.read_model.catalog_reported(self.world.now(), *status),
-            Heard::Closed { line } => motions.closed(line),
+            Heard::Closed { line } => detector.closed(line),
         }
         None
     }
 
     fn perform(&self, effect: Effect, dials: &mut Dials) {
         match effect {
-            Effect::Dial(life) => {
-                if let Some(node) = self.node(&life) {
+            Effect::Dial(incarnation) => {
+                if let Some(node) = self.node(&incarnation) {
                     let dial = self.neighbours.dial(&node);
-                    dials.push(Box::pin(async move { (life, dial.await) }));
+                    dials.push(Box::pin(async move { (incarnation, dial.await) }));
                 }
             }
-            Effect::Tell(motion) => {
-                debug!(node = %motion.gone.node, "its connection was closed, and its host refuses another one");
-                self.neighbours.tell(&motion);
+            Effect::Tell(failure) => {
+                debug!(node = %failure.gone.node, "its connection was closed, and its host refuses another one");
+                self.neighbours.tell(&failure);
             }
-            Effect::Suspect(life, after) => {
-                if let Some(node) = self.node(&life) {
+            Effect::Suspect(incarnation, after) => {
+                if let Some(node) = self.node(&incarnation) {
                     self.world.spawn(self.neighbours.succeed(&node));
                 }
-                self.write(life, true, after);
+                self.write(incarnation, true, after);
             }
-            Effect::TakeBack(life) => self.write(life, false, Duration::ZERO),
+            Effect::TakeBack(incarnation) => self.write(incarnation, false, Duration::ZERO),
         }
     }
 
     /// The record of that very life, while it is there.
-    fn node(&self, life: &Life) -> Option<Arc<Node>> {
-        self.read_model.snapshot().records().life(&life.node, life.session).map(|node| Arc::clone(&node.value))
+    fn node(&self, incarnation: &Incarnation) -> Option<Arc<Node>> {
+        self.read_model
+            .snapshot()
+            .records()
+            .incarnation(&incarnation.node, incarnation.session)
+            .map(|node| Arc::clone(&node.value))
     }
 
     /// Writes down whether a life is suspected, unless somebody has done so by then.
-    fn write(&self, life: Life, suspected: bool, after: Duration) {
-        let decided = sessions::suspect(&life, suspected, self.read_model.snapshot().records());
+    fn write(&self, incarnation: Incarnation, suspected: bool, after: Duration) {
+        let decided = sessions::suspect(&incarnation, suspected, self.read_model.snapshot().records());
         let Some(txn) = decided else { return };
         let this = self.clone();
         self.world.spawn(Box::pin(async move {
             this.world.sleep(after).await;
             // What was decided then, not anew: it may have been taken back since.
-            if sessions::suspect(&life, suspected, this.read_model.snapshot().records()).is_none() {
+            if sessions::suspect(&incarnation, suspected, this.read_model.snapshot().records()).is_none() {
                 return;
             }
             match this.store.commit(txn).await {
                 Committed::Done(_) if suspected => {
-                    info!(node = %life.node, "all servers find that its process is gone")
+                    info!(node = %incarnation.node, "all servers find that its process is gone")
                 }
-                Committed::Done(_) => info!(node = %life.node, "it speaks, and is no longer suspected"),
-                other => debug!(node = %life.node, %other, "a suspicion is not written down"),
+                Committed::Done(_) => info!(node = %incarnation.node, "it speaks, and is no longer suspected"),
+                other => debug!(node = %incarnation.node, %other, "a suspicion is not written down"),
             }
         }));
     }

@@ -36,7 +36,7 @@ const NEXT: Duration = Duration::from_millis(50);
 
 /// One life of a node.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub struct Life {
+pub struct Incarnation {
     /// Whose.
     pub node: NodeName,
     /// Which of them.
@@ -45,9 +45,9 @@ pub struct Life {
 
 /// A server's finding, as it tells it to the others.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Motion {
+pub struct FailureReport {
     /// Whose connection was closed, and whose host refuses another one.
-    pub gone: Life,
+    pub gone: Incarnation,
     /// The server that finds it so.
     pub says: NodeName,
 }
@@ -55,15 +55,15 @@ pub struct Motion {
 /// What the shell is asked to do.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Effect {
-    /// Open a connection to it, and say by [`Motions::dialed`] how that went.
-    Dial(Life),
+    /// Open a connection to it, and say by [`FailureDetector::dialed`] how that went.
+    Dial(Incarnation),
     /// Tell every other server.
-    Tell(Motion),
+    Tell(FailureReport),
     /// The motion has passed: write down the suspicion after that long, if nobody has done so before. If it led
     /// the store, another one has to.
-    Suspect(Life, Duration),
+    Suspect(Incarnation, Duration),
     /// Write down that it is no longer suspected: it speaks.
-    TakeBack(Life),
+    TakeBack(Incarnation),
 }
 
 /// How a node's host answered a server that dialed it.
@@ -79,23 +79,23 @@ pub enum Dialed {
 
 /// One server's part in all motions.
 #[derive(Debug)]
-pub struct Motions {
+pub struct FailureDetector {
     me: NodeName,
     /// This process, and no former life of its node.
     holder: Holder,
     /// Who speaks on which connection.
-    lines: HashMap<u64, Life>,
+    lines: HashMap<u64, Incarnation>,
     /// Who speaks, and whose address has taken no connection yet; when it was last tried.
-    strangers: BTreeMap<Life, Option<Moment>>,
+    strangers: BTreeMap<Incarnation, Option<Moment>>,
     /// Whose host has taken a connection in that life. An address that never did, because it is wrong or walled off,
     /// says nothing by refusing.
     open: BTreeMap<NodeName, SessionId>,
-    cases: BTreeMap<Life, Case>,
+    cases: BTreeMap<Incarnation, Suspect>,
 }
 
 /// A life that somebody takes for gone.
 #[derive(Debug, Default)]
-struct Case {
+struct Suspect {
     /// Its connection to this server was closed, and it has not spoken since.
     doubted: bool,
     /// Who finds it gone, and when they last said so.
@@ -104,38 +104,38 @@ struct Case {
     passed: Option<Moment>,
 }
 
-impl Motions {
+impl FailureDetector {
     /// The part of that server, which has heard nobody yet.
-    pub fn new(me: NodeName, holder: Holder) -> Motions {
+    pub fn new(me: NodeName, holder: Holder) -> FailureDetector {
         let (lines, strangers, open, cases) = Default::default();
-        Motions { me, holder, lines, strangers, open, cases }
+        FailureDetector { me, holder, lines, strangers, open, cases }
     }
 
     /// A node speaks on a connection, so it lives. `line` names the connection, and never two of them.
-    pub fn heard(&mut self, line: u64, life: Life, cluster_state: &ClusterState) -> Option<Effect> {
-        if let Some(case) = self.cases.get_mut(&life) {
+    pub fn heard(&mut self, line: u64, incarnation: Incarnation, cluster_state: &ClusterState) -> Option<Effect> {
+        if let Some(case) = self.cases.get_mut(&incarnation) {
             case.doubted = false;
             case.findings.remove(&self.me);
         }
-        if let Some(former) = self.lines.insert(line, life.clone()).filter(|former| *former != life) {
+        if let Some(former) = self.lines.insert(line, incarnation.clone()).filter(|former| *former != incarnation) {
             self.strangers.remove(&former);
         }
-        if self.open.get(&life.node) != Some(&life.session) {
-            self.strangers.entry(life.clone()).or_default();
+        if self.open.get(&incarnation.node) != Some(&incarnation.session) {
+            self.strangers.entry(incarnation.clone()).or_default();
         }
-        cluster_state.is_suspected(&life.node, life.session).then_some(Effect::TakeBack(life))
+        cluster_state.is_suspected(&incarnation.node, incarnation.session).then_some(Effect::TakeBack(incarnation))
     }
 
     /// A connection was closed by the other side, or by its kernel.
     pub fn closed(&mut self, line: u64) {
-        if let Some(life) = self.lines.remove(&line) {
-            self.strangers.remove(&life);
-            self.cases.entry(life).or_default().doubted = true;
+        if let Some(incarnation) = self.lines.remove(&line) {
+            self.strangers.remove(&incarnation);
+            self.cases.entry(incarnation).or_default().doubted = true;
         }
     }
 
     /// What came of [`Effect::Dial`].
-    pub fn dialed(&mut self, now: Moment, gone: Life, how: Dialed) -> Option<Effect> {
+    pub fn dialed(&mut self, now: Moment, gone: Incarnation, how: Dialed) -> Option<Effect> {
         if how == Dialed::Taken {
             self.open.insert(gone.node.clone(), gone.session);
             self.strangers.remove(&gone);
@@ -148,11 +148,11 @@ impl Motions {
             return None;
         }
         case.findings.insert(self.me.clone(), now);
-        Some(Effect::Tell(Motion { gone, says: self.me.clone() }))
+        Some(Effect::Tell(FailureReport { gone, says: self.me.clone() }))
     }
 
     /// Another server's finding.
-    pub fn told(&mut self, now: Moment, Motion { gone, says }: Motion) {
+    pub fn told(&mut self, now: Moment, FailureReport { gone, says }: FailureReport) {
         self.cases.entry(gone).or_default().findings.insert(says, now);
     }
 
@@ -161,7 +161,7 @@ impl Motions {
         !self.cases.is_empty() || self.strangers.values().any(Option::is_none)
     }
 
-    /// What is due; to be asked after whatever was heard, and every so often while [busy](Motions::is_busy).
+    /// What is due; to be asked after whatever was heard, and every so often while [busy](FailureDetector::is_busy).
     pub fn due(&mut self, now: Moment, cluster_state: &ClusterState) -> Vec<Effect> {
         let is_due = |last: Option<Moment>, every| last.is_none_or(|last| now.since(last) >= every);
         let mut effects = Vec::new();
@@ -170,53 +170,58 @@ impl Motions {
             && mine.value.suspected
             && mine.value.holder == self.holder
         {
-            effects.push(Effect::TakeBack(Life { node: self.me.clone(), session: mine.session() }));
+            effects.push(Effect::TakeBack(Incarnation { node: self.me.clone(), session: mine.session() }));
         }
-        for (life, dialed) in &mut self.strangers {
-            if cluster_state.is_live(&life.node, life.session) && is_due(*dialed, STRANGER) {
+        for (incarnation, dialed) in &mut self.strangers {
+            if cluster_state.is_live(&incarnation.node, incarnation.session) && is_due(*dialed, STRANGER) {
                 *dialed = Some(now);
-                effects.push(Effect::Dial(life.clone()));
+                effects.push(Effect::Dial(incarnation.clone()));
             }
         }
         if self.cases.is_empty() {
             return effects;
         }
-        self.cases.retain(|life, case| {
+        self.cases.retain(|incarnation, case| {
             case.findings.retain(|_, said| now.since(*said) < FRESH);
-            cluster_state.is_live(&life.node, life.session) && (case.doubted || !case.findings.is_empty())
+            cluster_state.is_live(&incarnation.node, incarnation.session) && (case.doubted || !case.findings.is_empty())
         });
-        let passed: Vec<Life> = self.cases.keys().filter(|life| self.passes(life, cluster_state)).cloned().collect();
-        let heard: BTreeSet<&Life> = self.lines.values().collect();
-        for (life, case) in &mut self.cases {
+        let passed: Vec<Incarnation> =
+            self.cases.keys().filter(|incarnation| self.passes(incarnation, cluster_state)).cloned().collect();
+        let heard: BTreeSet<&Incarnation> = self.lines.values().collect();
+        for (incarnation, case) in &mut self.cases {
             // A former life of this very node cannot be dialed: its address is ours.
             let every = if case.findings.is_empty() { SELDOM } else { AGAIN };
-            if !heard.contains(life) && life.node != self.me && is_due(case.dialed, every) {
+            if !heard.contains(incarnation) && incarnation.node != self.me && is_due(case.dialed, every) {
                 case.dialed = Some(now);
-                effects.push(Effect::Dial(life.clone()));
+                effects.push(Effect::Dial(incarnation.clone()));
             }
             let rank = case.findings.keys().position(|name| *name == self.me);
             // It may have won the office just before it died, when it was suspected already.
-            let is_said = cluster_state.is_suspected(&life.node, life.session) && !cluster_state.has_office(&life.node);
-            if let Some(rank) = rank.filter(|_| !is_said && is_due(case.passed, AGAIN) && passed.contains(life)) {
+            let is_said = cluster_state.is_suspected(&incarnation.node, incarnation.session)
+                && !cluster_state.has_office(&incarnation.node);
+            if let Some(rank) = rank.filter(|_| !is_said && is_due(case.passed, AGAIN) && passed.contains(incarnation))
+            {
                 case.passed = Some(now);
-                effects.push(Effect::Suspect(life.clone(), NEXT * rank as u32));
+                effects.push(Effect::Suspect(incarnation.clone(), NEXT * rank as u32));
             }
         }
         effects
     }
 
     /// True if at least half of the servers find it so, and all that are not found gone by as many themselves.
-    fn passes(&self, gone: &Life, cluster_state: &ClusterState) -> bool {
-        let servers: Vec<Life> = cluster_state
+    fn passes(&self, gone: &Incarnation, cluster_state: &ClusterState) -> bool {
+        let servers: Vec<Incarnation> = cluster_state
             .nodes
             .iter()
             .filter(|(_, node)| node.value.peer.is_some())
-            .map(|(name, node)| Life { node: name.clone(), session: node.session() })
+            .map(|(name, node)| Incarnation { node: name.clone(), session: node.session() })
             .collect();
-        let finds = |server: &Life, life: &Life| {
-            self.cases.get(life).is_some_and(|case| case.findings.contains_key(&server.node))
+        let finds = |server: &Incarnation, incarnation: &Incarnation| {
+            self.cases.get(incarnation).is_some_and(|case| case.findings.contains_key(&server.node))
         };
-        let by_half = |life: &Life| 2 * servers.iter().filter(|server| finds(server, life)).count() >= servers.len();
+        let by_half = |incarnation: &Incarnation| {
+            2 * servers.iter().filter(|server| finds(server, incarnation)).count() >= servers.len()
+        };
         !servers.is_empty() && by_half(gone) && servers.iter().all(|server| finds(server, gone) || by_half(server))
     }
 }

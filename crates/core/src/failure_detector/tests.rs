@@ -1,0 +1,296 @@
+use std::{collections::BTreeMap, sync::Arc};
+
+use super::*;
+use crate::{
+    cluster_state::{CoordinatorRecord, Stored},
+    id::Revision,
+    record::Node,
+    token::Holder,
+};
+
+/// Servers that tell each other everything at once, and a worker; what is dead refuses.
+struct Scenario {
+    now: Moment,
+    cluster_state: ClusterState,
+    servers: BTreeMap<NodeName, FailureDetector>,
+    /// Whose processes are gone.
+    dead: BTreeSet<NodeName>,
+    /// What one node does not reach of another, which refuses in its name: `(from, to)`.
+    walls: BTreeSet<(NodeName, NodeName)>,
+    /// Who does not hear what the others tell.
+    deaf: BTreeSet<NodeName>,
+    /// What was to be written down, by whom, after how many milliseconds.
+    suspicions: Vec<(String, String, u64)>,
+}
+
+fn name(text: &str) -> NodeName {
+    NodeName::new(text).unwrap()
+}
+
+/// A node's only life here; its number names its connections, too.
+fn incarnation(node: &str) -> Incarnation {
+    Incarnation { node: name(node), session: SessionId(u64::from(node.as_bytes()[1])) }
+}
+
+fn node(peer: bool, session: SessionId) -> Stored<Arc<Node>> {
+    let text = String::new;
+    let node = Node {
+        holder: Holder(0),
+        boot: text(),
+        home: text(),
+        api: text(),
+        peer: peer.then(text),
+        runs_flows: true,
+        labels: BTreeMap::new(),
+        capacity: None,
+        leaving: false,
+        suspected: false,
+        version: text(),
+        lease: 0,
+    };
+    Stored { value: Arc::new(node), created: Revision(session.0), modified: Revision(session.0) }
+}
+
+impl Scenario {
+    /// Everybody has been heard by every server.
+    fn new(servers: &[&str], workers: &[&str]) -> Scenario {
+        let mut scenario = Scenario {
+            now: Moment(1_000),
+            cluster_state: ClusterState::default(),
+            servers: servers
+                .iter()
+                .map(|server| (name(server), FailureDetector::new(name(server), Holder(0))))
+                .collect(),
+            dead: BTreeSet::new(),
+            walls: BTreeSet::new(),
+            deaf: BTreeSet::new(),
+            suspicions: Vec::new(),
+        };
+        let all = servers.iter().map(|name| (name, true)).chain(workers.iter().map(|name| (name, false)));
+        scenario.cluster_state.nodes =
+            all.map(|(node_name, peer)| (name(node_name), node(peer, incarnation(node_name).session))).collect();
+        servers.iter().chain(workers).for_each(|node| scenario.speaks(node));
+        scenario.passes(Duration::from_millis(20));
+        scenario
+    }
+
+    fn speaks(&mut self, node: &str) {
+        for (_, detector) in self.servers.iter_mut().filter(|(server, _)| **server != name(node)) {
+            assert_eq!(detector.heard(incarnation(node).session.0, incarnation(node), &self.cluster_state), None);
+        }
+    }
+
+    fn dies(&mut self, node: &str) {
+        self.dead.insert(name(node));
+        self.loses_its_connections(node);
+    }
+
+    fn loses_its_connections(&mut self, node: &str) {
+        self.servers.values_mut().for_each(|detector| detector.closed(incarnation(node).session.0));
+    }
+
+    /// So long every server does what is due, fifty times a second.
+    fn passes(&mut self, time: Duration) {
+        let end = self.now.after(time);
+        while self.now < end {
+            for server in self.servers.keys().cloned().collect::<Vec<_>>() {
+                if !self.dead.contains(&server) {
+                    let effects = self.servers.get_mut(&server).unwrap().due(self.now, &self.cluster_state);
+                    effects.into_iter().for_each(|effect| self.perform(&server, effect));
+                }
+            }
+            self.now = self.now.after(Duration::from_millis(20));
+        }
+    }
+
+    fn perform(&mut self, server: &NodeName, effect: Effect) {
+        match effect {
+            Effect::Dial(to) => {
+                let is_refused =
+                    self.dead.contains(&to.node) || self.walls.contains(&(server.clone(), to.node.clone()));
+                let how = if is_refused { Dialed::Refused } else { Dialed::Taken };
+                let said = self.servers.get_mut(server).unwrap().dialed(self.now, to, how);
+                said.into_iter().for_each(|effect| self.perform(server, effect));
+            }
+            Effect::Tell(failure) => {
+                let (deaf, walls, now) = (&self.deaf, &self.walls, self.now);
+                let hears = |to: &NodeName| !deaf.contains(to) && !walls.contains(&(server.clone(), to.clone()));
+                for (_, detector) in self.servers.iter_mut().filter(|(to, _)| *to != server && hears(to)) {
+                    detector.told(now, failure.clone());
+                }
+            }
+            Effect::Suspect(gone, after) => {
+                self.suspicions.push((gone.node.to_string(), server.to_string(), after.as_millis() as u64));
+            }
+            Effect::TakeBack(_) => unreachable!("only who is heard is spoken for"),
+        }
+    }
+
+    fn suspects(&self) -> BTreeSet<&str> {
+        self.suspicions.iter().map(|(gone, ..)| gone.as_str()).collect()
+    }
+}
+
+const A_SECOND: Duration = Duration::from_secs(1);
+
+#[test]
+fn a_dead_process_is_suspected_by_all_servers_one_after_the_other() {
+    for dead in ["n3", "w4"] {
+        let mut scenario = Scenario::new(&["n1", "n2", "n3"], &["w4", "w5"]);
+        scenario.dies(dead);
+        scenario.passes(Duration::from_millis(100));
+        assert_eq!(scenario.suspects(), [dead].into());
+        let after: BTreeSet<u64> = scenario.suspicions.iter().map(|(_, _, after)| *after).collect();
+        assert_eq!(after.len(), scenario.suspicions.len(), "nobody writes at the same time: {:?}", scenario.suspicions);
+    }
+}
+
+#[test]
+fn a_node_that_only_lost_its_connections_is_not_suspected() {
+    let mut scenario = Scenario::new(&["n1", "n2", "n3"], &["w4"]);
+    ["n1", "n2", "n3", "w4"].iter().for_each(|node| scenario.loses_its_connections(node));
+    scenario.passes(5 * A_SECOND);
+    assert_eq!(scenario.suspects(), [].into());
+}
+
+#[test]
+fn one_server_that_still_reaches_it_lets_the_motion_fail() {
+    let mut scenario = Scenario::new(&["n1", "n2", "n3"], &["w4"]);
+    scenario.walls.extend([(name("n1"), name("w4")), (name("n2"), name("w4"))]);
+    scenario.loses_its_connections("w4");
+    scenario.passes(5 * A_SECOND);
+    assert_eq!(scenario.suspects(), [].into());
+}
+
+#[test]
+fn who_reaches_nobody_cannot_accuse_all_others() {
+    let mut scenario = Scenario::new(&["n1", "n2", "n3"], &["w4"]);
+    for node in ["n2", "n3", "w4"] {
+        scenario.walls.insert((name("n1"), name(node)));
+        scenario.servers.get_mut(&name("n1")).unwrap().closed(incarnation(node).session.0);
+    }
+    scenario.passes(5 * A_SECOND);
+    assert_eq!(scenario.suspects(), [].into());
+}
+
+#[test]
+fn of_five_servers_two_may_die_at_once() {
+    let mut scenario = Scenario::new(&["n1", "n2", "n3", "n4", "n5"], &[]);
+    scenario.dies("n1");
+    scenario.dies("n4");
+    scenario.passes(Duration::from_millis(200));
+    assert_eq!(scenario.suspects(), ["n1", "n4"].into());
+}
+
+#[test]
+fn a_server_that_lost_the_connection_before_finds_it_when_others_do() {
+    let mut scenario = Scenario::new(&["n1", "n2", "n3"], &["w4"]);
+    scenario.servers.get_mut(&name("n2")).unwrap().closed(incarnation("w4").session.0);
+    scenario.passes(Duration::from_millis(900));
+    scenario.dies("w4");
+    scenario.passes(Duration::from_millis(100));
+    assert_eq!(scenario.suspects(), ["w4"].into());
+}
+
+#[test]
+fn an_address_that_never_took_a_connection_says_nothing_by_refusing() {
+    let mut scenario = Scenario::new(&["n1"], &[]);
+    scenario.cluster_state.nodes.insert(name("w4"), node(false, incarnation("w4").session));
+    scenario.walls.insert((name("n1"), name("w4")));
+    scenario.speaks("w4");
+    scenario.passes(A_SECOND);
+    scenario.loses_its_connections("w4");
+    scenario.passes(5 * A_SECOND);
+    assert_eq!(scenario.suspects(), [].into());
+}
+
+#[test]
+fn who_speaks_before_the_records_are_read_is_known_later() {
+    let mut scenario = Scenario::new(&["n1"], &[]);
+    scenario.speaks("w4");
+    scenario.passes(A_SECOND);
+    assert!(scenario.servers[&name("n1")].is_busy(), "nobody need speak for it to be asked again");
+    scenario.cluster_state.nodes.insert(name("w4"), node(false, incarnation("w4").session));
+    scenario.passes(A_SECOND);
+    assert!(!scenario.servers[&name("n1")].is_busy());
+    scenario.dies("w4");
+    scenario.passes(Duration::from_millis(100));
+    assert_eq!(scenario.suspects(), ["w4"].into());
+}
+
+#[test]
+fn a_server_that_one_other_finds_gone_is_still_heard() {
+    let mut scenario = Scenario::new(&["n1", "n2", "n3"], &["w4"]);
+    let walls = [("n1", "n3"), ("n1", "w4"), ("n2", "w4")];
+    scenario.walls.extend(walls.map(|(from, to)| (name(from), name(to))));
+    for (from, to) in walls {
+        scenario.servers.get_mut(&name(from)).unwrap().closed(incarnation(to).session.0);
+    }
+    scenario.passes(5 * A_SECOND);
+    assert_eq!(scenario.suspects(), [].into(), "n3 still hears w4");
+}
+
+#[test]
+fn what_is_lost_on_the_way_is_said_and_written_again() {
+    let mut scenario = Scenario::new(&["n1", "n2", "n3"], &["w4"]);
+    scenario.deaf.extend([name("n1"), name("n2"), name("n3")]);
+    scenario.dies("w4");
+    scenario.passes(A_SECOND);
+    assert_eq!(scenario.suspects(), [].into());
+    scenario.deaf.clear();
+    scenario.passes(A_SECOND);
+    let by_one = scenario.suspicions.iter().filter(|(_, by, _)| by == "n1").count();
+    assert!(by_one >= 3, "nobody has written it down yet: {:?}", scenario.suspicions);
+}
+
+#[test]
+fn who_speaks_is_no_longer_suspected_and_who_has_ended_concerns_nobody() {
+    let mut scenario = Scenario::new(&["n1", "n2", "n3"], &["w4"]);
+    scenario.dies("w4");
+    scenario.passes(A_SECOND);
+    let mut suspect = scenario.cluster_state.nodes[&name("w4")].clone();
+    Arc::make_mut(&mut suspect.value).suspected = true;
+    scenario.cluster_state.nodes.insert(name("w4"), suspect);
+    scenario.suspicions.clear();
+    scenario.passes(A_SECOND);
+    assert_eq!(scenario.suspects(), [].into(), "it is written down already");
+
+    let Scenario { servers, cluster_state, .. } = &mut scenario;
+    let detector = servers.get_mut(&name("n1")).unwrap();
+    assert_eq!(detector.heard(9, incarnation("w4"), cluster_state), Some(Effect::TakeBack(incarnation("w4"))));
+
+    scenario.cluster_state.nodes.remove(&name("w4"));
+    scenario.passes(A_SECOND);
+    assert!(!scenario.servers.values().any(FailureDetector::is_busy));
+}
+
+#[test]
+fn a_server_that_is_suspected_says_itself_that_it_lives_and_does_not_speak_for_a_former_life() {
+    let mut scenario = Scenario::new(&["n1"], &[]);
+    let mut suspect = scenario.cluster_state.nodes[&name("n1")].clone();
+    Arc::make_mut(&mut suspect.value).suspected = true;
+    scenario.cluster_state.nodes.insert(name("n1"), suspect.clone());
+    let Scenario { servers, cluster_state, now, .. } = &mut scenario;
+    let detector = servers.get_mut(&name("n1")).unwrap();
+    assert_eq!(detector.due(*now, cluster_state), [Effect::TakeBack(incarnation("n1"))]);
+
+    Arc::make_mut(&mut suspect.value).holder = Holder(7);
+    cluster_state.nodes.insert(name("n1"), suspect);
+    assert_eq!(detector.due(*now, cluster_state), []);
+}
+
+#[test]
+fn a_suspect_that_won_the_office_before_it_died_is_said_to_be_gone_once_more() {
+    let mut scenario = Scenario::new(&["n1", "n2", "n3"], &["w4"]);
+    scenario.dies("n3");
+    let mut suspect = scenario.cluster_state.nodes[&name("n3")].clone();
+    Arc::make_mut(&mut suspect.value).suspected = true;
+    scenario.cluster_state.nodes.insert(name("n3"), suspect);
+    scenario.passes(A_SECOND);
+    assert_eq!(scenario.suspects(), [].into(), "it is written down already");
+    let at = Revision(99);
+    let office = CoordinatorRecord { node: name("n3"), session: incarnation("n3").session };
+    scenario.cluster_state.office = Some(Stored { value: office, created: at, modified: at });
+    scenario.passes(A_SECOND);
+    assert_eq!(scenario.suspects(), ["n3"].into());
+}
