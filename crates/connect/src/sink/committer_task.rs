@@ -56,19 +56,19 @@ pub type Answers = mpsc::UnboundedSender<(BatchId, Answer)>;
 /// The handles' side. A flow has at most one write under way, so the queue behind it is never longer
 /// than the number of flows.
 pub struct Group<P> {
-    wishes: mpsc::UnboundedSender<Wish<P>>,
+    wishes: mpsc::UnboundedSender<HandleRequest<P>>,
     tickets: AtomicU64,
 }
 
 /// What handles send.
-enum Wish<P> {
+enum HandleRequest<P> {
     Submit(Submission<P>, oneshot::Sender<Written>),
     Withdraw(FlowId, Ticket),
 }
 
 /// Withdraws a submission whose writer stopped waiting.
 struct Waiting<'w, P> {
-    wishes: &'w mpsc::UnboundedSender<Wish<P>>,
+    wishes: &'w mpsc::UnboundedSender<HandleRequest<P>>,
     flow: &'w FlowId,
     ticket: Ticket,
     told: bool,
@@ -78,7 +78,7 @@ impl<P> Drop for Waiting<'_, P> {
     fn drop(&mut self) {
         if !self.told {
             // Without the task there is nothing to withdraw from.
-            drop(self.wishes.send(Wish::Withdraw(self.flow.clone(), self.ticket)));
+            drop(self.wishes.send(HandleRequest::Withdraw(self.flow.clone(), self.ticket)));
         }
     }
 }
@@ -113,7 +113,7 @@ impl<P: Payload> Group<P> {
             load: load.into(),
         };
         let (tell, told) = oneshot::channel();
-        if self.wishes.send(Wish::Submit(submission, tell)).is_err() {
+        if self.wishes.send(HandleRequest::Submit(submission, tell)).is_err() {
             return gone();
         }
         let mut waiting = Waiting { wishes: &self.wishes, flow: &grant.flow, ticket, told: false };
@@ -137,7 +137,7 @@ struct Shell<P> {
 impl<P: Payload> Shell<P> {
     async fn run(
         mut self,
-        mut incoming: mpsc::UnboundedReceiver<Wish<P>>,
+        mut incoming: mpsc::UnboundedReceiver<HandleRequest<P>>,
         mut answers: mpsc::UnboundedReceiver<(BatchId, Answer)>,
     ) {
         let mut stepped = self.world.now();
@@ -145,12 +145,12 @@ impl<P: Payload> Shell<P> {
             let input = tokio::select! {
                 biased;
                 Some((batch, answer)) = answers.recv() => Input::Answer(batch, answer),
-                wish = incoming.recv() => match wish {
-                    Some(Wish::Submit(submission, tell)) => {
+                request = incoming.recv() => match request {
+                    Some(HandleRequest::Submit(submission, tell)) => {
                         self.waiting.insert(submission.ticket, tell);
                         Input::Submit(submission)
                     }
-                    Some(Wish::Withdraw(flow, ticket)) => {
+                    Some(HandleRequest::Withdraw(flow, ticket)) => {
                         self.waiting.remove(&ticket);
                         Input::Withdraw(flow, ticket)
                     }

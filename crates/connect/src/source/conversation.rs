@@ -64,7 +64,7 @@ pub(super) struct Script {
     names: Names,
     /// What ends each message.
     ending: &'static str,
-    ear: ReadAhead,
+    read_ahead: ReadAhead,
     /// When the attempt that waits for the greeting gives up.
     until: Instant,
 }
@@ -102,7 +102,15 @@ impl Script {
         let keepalive = keepalive.map(|keepalive| (keepalive.every.0, said(&keepalive.send)));
         let replies =
             answers.iter().map(|answer| Reply { to: Test::new(&answer.to), template: answer.send.clone() }).collect();
-        Script { steps, keepalive, replies, names, ending, ear: ReadAhead::new(max_line(&document.codec)), until }
+        Script {
+            steps,
+            keepalive,
+            replies,
+            names,
+            ending,
+            read_ahead: ReadAhead::new(max_line(&document.codec)),
+            until,
+        }
     }
 }
 
@@ -124,8 +132,8 @@ fn ended(mut text: String, ending: &str) -> String {
 
 /// Goes through the greeting. A flow that has nothing to say afterwards gets its bare connection.
 pub(super) async fn begin<L: Line + 'static>(line: L, script: Script) -> Result<Box<dyn Source>, Reason> {
-    let Script { steps, keepalive, replies, names, ending, ear, until } = script;
-    let mut talk = Conversation { line, early: VecDeque::new(), ear, beat: None, replies, names, ending };
+    let Script { steps, keepalive, replies, names, ending, read_ahead, until } = script;
+    let mut talk = Conversation { line, early: VecDeque::new(), read_ahead, beat: None, replies, names, ending };
     // An answer cannot have come before what it answers.
     let mut from = 0;
     for step in steps {
@@ -140,7 +148,7 @@ pub(super) async fn begin<L: Line + 'static>(line: L, script: Script) -> Result<
     }
     if talk.replies.is_empty() {
         // Nobody listens any more.
-        talk.early.extend(talk.ear.rest().map(|rest| (rest, End::Open)));
+        talk.early.extend(talk.read_ahead.rest().map(|rest| (rest, End::Open)));
     }
     if keepalive.is_none() && talk.replies.is_empty() && talk.early.is_empty() {
         return Ok(Box::new(talk.line));
@@ -159,7 +167,7 @@ struct Conversation<L> {
     line: L,
     /// What came during the greeting and is data.
     early: VecDeque<(Vec<u8>, End)>,
-    ear: ReadAhead,
+    read_ahead: ReadAhead,
     beat: Option<Beat>,
     replies: Vec<Reply>,
     names: Names,
@@ -186,12 +194,12 @@ impl<L: Line> Conversation<L> {
                 }
             }
             seen = self.early.len();
-            let Conversation { line, early, ear, .. } = self;
+            let Conversation { line, early, read_ahead, .. } = self;
             let mut keep = |message: &[u8], end| {
                 came += message.len();
                 early.push_back((message.to_vec(), end));
             };
-            let heard = poll_fn(|cx| line.poll_next(cx, &mut |chunk| ear.hear(chunk, &mut keep)));
+            let heard = poll_fn(|cx| line.poll_next(cx, &mut |chunk| read_ahead.hear(chunk, &mut keep)));
             let wrong = match timeout_at(until, heard).await {
                 Ok(Ok(())) if came <= EARLY_MAX => {
                     self.answer_from(seen, &mut test);
@@ -238,7 +246,7 @@ impl<L: Line> Source for Conversation<L> {
             take(Chunk { bytes: &bytes, end });
             return Poll::Ready(Ok(()));
         }
-        let Conversation { line, ear, beat, replies, names, ending, .. } = self;
+        let Conversation { line, read_ahead, beat, replies, names, ending, .. } = self;
         if let Some(beat) = beat {
             while beat.next.as_mut().poll(cx).is_ready() {
                 line.say(beat.said.clone());
@@ -250,7 +258,7 @@ impl<L: Line> Source for Conversation<L> {
         }
         let mut answers = Vec::new();
         let read = line.poll_next(cx, &mut |chunk| {
-            ear.hear(chunk, &mut |message, end| {
+            read_ahead.hear(chunk, &mut |message, end| {
                 let answer = answer(replies, message, names);
                 if answer.as_ref().is_none_or(|answer| !answer.is_alone) {
                     take(Chunk { bytes: message, end });
@@ -273,19 +281,19 @@ impl<L: Line> Source for Conversation<L> {
 }
 
 /// What a message is answered.
-struct Answer {
+struct AutoReply {
     text: Option<String>,
     /// False if the question stood among data.
     is_alone: bool,
 }
 
-fn answer(replies: &mut [Reply], message: &[u8], names: &Names) -> Option<Answer> {
+fn answer(replies: &mut [Reply], message: &[u8], names: &Names) -> Option<AutoReply> {
     replies.iter_mut().find_map(|Reply { to, template }| {
         let question = to.find(message)?;
         let value = |name: &str| if name.starts_with('/') { found(question.text, name) } else { names.value(name) };
         let text = template
             .as_ref()
             .map(|template| fill_message(template, MessageKind::Answer, value, |name| names.is_opaque(name)));
-        Some(Answer { text, is_alone: question.is_alone })
+        Some(AutoReply { text, is_alone: question.is_alone })
     })
 }

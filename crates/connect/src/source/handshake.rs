@@ -63,7 +63,7 @@ where
     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut answer = httparse::Response::new(&mut headers);
     answer.parse(&came).map_err(|error| failed(&error))?;
-    let answer = Answer(answer);
+    let answer = UpgradeResponse(answer);
     if answer.0.code != Some(101) {
         let refusal = Refusal {
             status: answer.0.code.unwrap_or_default(),
@@ -95,9 +95,9 @@ impl Request<'_> {
     }
 }
 
-struct Answer<'h, 'b>(httparse::Response<'h, 'b>);
+struct UpgradeResponse<'h, 'b>(httparse::Response<'h, 'b>);
 
-impl Answer<'_, '_> {
+impl UpgradeResponse<'_, '_> {
     fn header(&self, name: &str) -> Option<&str> {
         let found = self.0.headers.iter().find(|header| header.name.eq_ignore_ascii_case(name))?;
         std::str::from_utf8(found.value).ok().map(str::trim)

@@ -1,6 +1,6 @@
 //! A GET whose answer is the feed.
 
-mod answer;
+mod body;
 
 use bytes::Bytes;
 use hyper::{
@@ -17,7 +17,7 @@ use tenure_core::flow::{
 };
 use url::Url;
 
-use self::answer::{Answer, Framing};
+use self::body::{Framing, ResponseBody};
 use super::{
     End, Source,
     conversation::{Names, max_line},
@@ -105,7 +105,7 @@ impl<'d> Get<'d> {
         // A proxy may end a stream properly in the middle of a line.
         let is_whole = header(CONTENT_LENGTH).is_some() || is_polled && header(TRANSFER_ENCODING).is_some();
         let (end, place) = (if is_whole { End::Record } else { End::Closed }, request::shown(&self.http.url));
-        Ok(Box::new(Answer { body, framing, end, place, call, has_ended: false }))
+        Ok(Box::new(ResponseBody { body, framing, end, place, call, has_ended: false }))
     }
 
     /// The first answer that is no redirect. Once that has left the flow's server, it goes without headers and certificate.

@@ -53,9 +53,9 @@ impl ReadAhead {
 mod tests {
     use super::*;
 
-    fn heard(ear: &mut ReadAhead, bytes: &[u8], end: End) -> Vec<String> {
+    fn heard(read_ahead: &mut ReadAhead, bytes: &[u8], end: End) -> Vec<String> {
         let mut all = Vec::new();
-        ear.hear(Chunk { bytes, end }, &mut |message, end| {
+        read_ahead.hear(Chunk { bytes, end }, &mut |message, end| {
             all.push(format!("{}{}", String::from_utf8_lossy(message), if end == End::Open { "" } else { "|" }));
         });
         all
@@ -63,13 +63,13 @@ mod tests {
 
     #[test]
     fn lines_are_heard_whole_and_nothing_is_lost() {
-        let mut ear = ReadAhead::new(5);
-        assert_eq!(heard(&mut ear, b"one\ntw", End::Open), ["one\n"]);
-        assert_eq!(heard(&mut ear, b"o\n\nthree", End::Open), ["two\n", "\n"]);
-        assert_eq!(heard(&mut ear, b"-and", End::Open), ["three-and"], "too long to be kept back");
-        assert_eq!(heard(&mut ear, b"-more\nx", End::Open), ["-more\n"]);
-        assert_eq!(heard(&mut ear, b"", End::Closed), ["x|"]);
-        assert_eq!(heard(&mut ear, b"a\rb\0c\r\n", End::Open), ["a\r", "b\0", "c\r", "\n"]);
+        let mut read_ahead = ReadAhead::new(5);
+        assert_eq!(heard(&mut read_ahead, b"one\ntw", End::Open), ["one\n"]);
+        assert_eq!(heard(&mut read_ahead, b"o\n\nthree", End::Open), ["two\n", "\n"]);
+        assert_eq!(heard(&mut read_ahead, b"-and", End::Open), ["three-and"], "too long to be kept back");
+        assert_eq!(heard(&mut read_ahead, b"-more\nx", End::Open), ["-more\n"]);
+        assert_eq!(heard(&mut read_ahead, b"", End::Closed), ["x|"]);
+        assert_eq!(heard(&mut read_ahead, b"a\rb\0c\r\n", End::Open), ["a\r", "b\0", "c\r", "\n"]);
     }
 
     #[test]

@@ -9,8 +9,8 @@ use tenure_core::{
 };
 
 use super::{
-    Answer, BatchId, Committer, Down, Effect, Fault, Group, Nonce, Open, PATIENCE, Payload, RowRefusal, Stage,
-    StoredFence, Target, Ticket, Work,
+    Answer, BatchId, Committer, Down, Effect, Fault, Group, Nonce, Open, PATIENCE, Payload, RowRefusal, StoredFence,
+    Target, Ticket, Work, WorkState,
     bisect::Next,
     entry::{Entry, Round},
     pause,
@@ -29,14 +29,14 @@ impl<P: Payload> Committer<P> {
         if entries.is_empty() {
             return;
         }
-        if matches!((&stage, &answer), (Stage::Committing(_), Answer::Done { .. } | Answer::Ambiguous(_))) {
+        if matches!((&stage, &answer), (WorkState::Committing(_), Answer::Done { .. } | Answer::Ambiguous(_))) {
             self.adapt(entries.iter().map(|entry| entry.what.load.rows()).sum(), now.since(since));
         }
         let round = Round { now, writer, suspect };
         match stage {
-            Stage::Committing(nonce) => self.committed(round, entries, nonce, answer, out),
-            Stage::Probing => self.probed(round, entries, answer, out),
-            Stage::Looking(before) => self.looked(round, entries, before, answer, out),
+            WorkState::Committing(nonce) => self.committed(round, entries, nonce, answer, out),
+            WorkState::Probing => self.probed(round, entries, answer, out),
+            WorkState::Looking(before) => self.looked(round, entries, before, answer, out),
         }
     }
 
@@ -200,10 +200,10 @@ impl<P: Payload> Committer<P> {
 
     /// Then by row.
     pub(super) fn go_on_hunting(&mut self, round: Round, mut entry: Entry<P>, out: &mut Vec<Effect<P>>) {
-        match entry.hunt.as_mut().map_or(Next::Found(Vec::new()), |hunt| hunt.next()) {
+        match entry.bisection.as_mut().map_or(Next::Found(Vec::new()), |bisection| bisection.next()) {
             Next::Probe(rows) => {
                 let work = Work::Probe(entry.member(rows));
-                self.open(Round { suspect: true, ..round }, vec![entry], Stage::Probing, work, out);
+                self.open(Round { suspect: true, ..round }, vec![entry], WorkState::Probing, work, out);
             }
             Next::Found(rows) if rows.is_empty() => {
                 let detail = format!("{} refuses a batch, but none of its rows", entry.what.target);
@@ -223,17 +223,17 @@ impl<P: Payload> Committer<P> {
 
     fn probed(&mut self, round: Round, entries: Group<P>, answer: Answer, out: &mut Vec<Effect<P>>) {
         for mut entry in entries {
-            let Some(hunt) = entry.hunt.as_mut() else { continue };
+            let Some(bisection) = entry.bisection.as_mut() else { continue };
             match &answer {
-                Answer::Done { .. } => hunt.passed(),
+                Answer::Done { .. } => bisection.passed(),
                 Answer::Refused(refusal) if refusal.fault == Fault::Row => {
-                    hunt.refused(&refusal.error, refusal.row.map(|(_, row)| row))
+                    bisection.refused(&refusal.error, refusal.row.map(|(_, row)| row))
                 }
                 Answer::Fenced(rows) if rows.iter().any(|(flow, _)| *flow == entry.what.flow) => {
                     return self.fenced(round, vec![entry], rows.clone(), out);
                 }
                 other => {
-                    hunt.undecided();
+                    bisection.undecided();
                     return self.refused(round, vec![entry], other.clone(), out);
                 }
             }
@@ -277,7 +277,7 @@ impl<P: Payload> Committer<P> {
         self.down = Some(Down { since, until: now.after(pause(tries)), tries });
         self.last_fresh = None;
         // Doubtful ones and hunts keep what they know; they go first.
-        let (hunting, plain): (Group<P>, Group<P>) = entries.into_iter().partition(|entry| entry.hunt.is_some());
+        let (hunting, plain): (Group<P>, Group<P>) = entries.into_iter().partition(|entry| entry.bisection.is_some());
         self.suspects.extend(hunting.into_iter().map(|entry| vec![entry]));
         self.push_first(plain.into_iter());
         let late = |entry: &Entry<P>| now.since(since.max(entry.since)) >= PATIENCE;

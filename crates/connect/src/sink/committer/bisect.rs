@@ -55,7 +55,7 @@ pub(super) struct Bisection {
 impl Bisection {
     /// `rows` were refused as a whole with `error`; `suspect` is the row that the sink named.
     pub(super) fn start(rows: Vec<Range<usize>>, error: &str, suspect: Option<usize>) -> Bisection {
-        let mut hunt = Bisection {
+        let mut bisection = Bisection {
             good: Vec::new(),
             trying: None,
             todo: rows.into_iter().rev().collect(),
@@ -66,11 +66,11 @@ impl Bisection {
             doubting: false,
         };
         // One part that is refused as a whole need not be tried as a whole again.
-        if hunt.todo.len() == 1 {
-            hunt.trying = hunt.todo.pop();
-            hunt.refused(error, suspect);
+        if bisection.todo.len() == 1 {
+            bisection.trying = bisection.todo.pop();
+            bisection.refused(error, suspect);
         }
-        hunt
+        bisection
     }
 
     /// The part under trial passed.
@@ -164,14 +164,14 @@ mod tests {
     /// Runs a hunt against a judge; returns the bad rows and the number of tries.
     fn run(rows: usize, judge: impl Fn(&[usize]) -> bool, named: impl Fn(&[usize]) -> Option<usize>) -> (Next, u32) {
         let all: Vec<usize> = (0..rows).collect();
-        let mut hunt = Bisection::start(std::iter::once(0..rows).collect(), "bad", named(&all));
+        let mut bisection = Bisection::start(std::iter::once(0..rows).collect(), "bad", named(&all));
         loop {
-            match hunt.next() {
+            match bisection.next() {
                 Next::Probe(parts) => {
                     let parts: Vec<usize> = parts.into_iter().flatten().collect();
-                    if judge(&parts) { hunt.passed() } else { hunt.refused("bad", named(&parts)) }
+                    if judge(&parts) { bisection.passed() } else { bisection.refused("bad", named(&parts)) }
                 }
-                end => return (end, hunt.probes),
+                end => return (end, bisection.probes),
             }
         }
     }

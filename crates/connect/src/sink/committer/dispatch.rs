@@ -6,7 +6,7 @@ use tenure_core::moment::Moment;
 
 use super::{
     Answer, BYTES_MAX, BatchId, Committer, Effect, FLOWS_MAX, Group, IN_GOOD_TIME, LINGER, Nonce, Open, Payload,
-    ROWS_MAX, ROWS_MIN, Stage, Work,
+    ROWS_MAX, ROWS_MIN, Work, WorkState,
     deadline::Deadlines,
     entry::{Entry, Round},
 };
@@ -24,7 +24,7 @@ impl<P: Payload> Committer<P> {
             let round = Round { now, writer, suspect };
             match entries.first() {
                 // An interrupted hunt goes on where it stopped.
-                Some(entry) if entry.hunt.is_some() && !entry.doubtful => {
+                Some(entry) if entry.bisection.is_some() && !entry.doubtful => {
                     entries.into_iter().for_each(|entry| self.go_on_hunting(round, entry, out));
                 }
                 _ if entries.iter().any(|entry| entry.doubtful) => self.look(round, entries, None, out),
@@ -90,7 +90,7 @@ impl<P: Payload> Committer<P> {
         let members = entries.iter().map(Entry::whole).collect();
         let mut until = Deadlines::default();
         entries.iter().filter_map(|entry| entry.what.until.as_ref()).for_each(|validity| until.add(validity));
-        self.open(round, entries, Stage::Committing(nonce), Work::Commit { nonce, members, until }, out);
+        self.open(round, entries, WorkState::Committing(nonce), Work::Commit { nonce, members, until }, out);
     }
 
     /// Learns from a batch how many rows the sink takes in good time.
@@ -105,14 +105,14 @@ impl<P: Payload> Committer<P> {
 
     pub(super) fn look(&mut self, round: Round, entries: Group<P>, before: Option<Answer>, out: &mut Vec<Effect<P>>) {
         let flows = entries.iter().map(|entry| entry.what.flow.clone()).collect();
-        self.open(round, entries, Stage::Looking(before), Work::Look(flows), out);
+        self.open(round, entries, WorkState::Looking(before), Work::Look(flows), out);
     }
 
     pub(super) fn open(
         &mut self,
         round: Round,
         entries: Group<P>,
-        stage: Stage,
+        stage: WorkState,
         work: Work<P>,
         out: &mut Vec<Effect<P>>,
     ) {

@@ -86,7 +86,7 @@ pub(super) struct Entry<P> {
     /// Since when something is in its table's way.
     pub(super) troubled: Option<Moment>,
     tries: u32,
-    pub(super) hunt: Option<Bisection>,
+    pub(super) bisection: Option<Bisection>,
     aside: Vec<RefusedRow>,
 }
 
@@ -117,7 +117,7 @@ impl<P: Payload> Entry<P> {
             doubtful: false,
             troubled: None,
             tries: 0,
-            hunt: None,
+            bisection: None,
             aside,
         }
     }
@@ -163,11 +163,11 @@ impl<P: Payload> Entry<P> {
     pub(super) fn hunt_for(&mut self, refusal: &RowRefusal) {
         let rows = all_but(self.what.load.rows(), &self.aside);
         let suspect = refusal.row.map(|(_, row)| row);
-        self.hunt = Some(Bisection::start(rows, &refusal.error, suspect));
+        self.bisection = Some(Bisection::start(rows, &refusal.error, suspect));
     }
 
     pub(super) fn set_aside(&mut self, rows: Vec<RefusedRow>) {
-        self.hunt = None;
+        self.bisection = None;
         self.aside.extend(rows);
         self.aside.sort_by_key(|refused| refused.row);
     }

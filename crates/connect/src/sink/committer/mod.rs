@@ -262,7 +262,7 @@ struct Open<P> {
     writer: usize,
     entries: Group<P>,
     suspect: bool,
-    stage: Stage,
+    stage: WorkState,
     since: Moment,
     /// Flows that were told in the meantime; they are free when the answer comes.
     told: Vec<FlowId>,
@@ -270,7 +270,7 @@ struct Open<P> {
 }
 
 #[derive(Debug)]
-enum Stage {
+enum WorkState {
     Committing(Nonce),
     Probing,
     /// Looking; a refusal met before waits for what is seen.

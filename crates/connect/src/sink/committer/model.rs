@@ -16,7 +16,7 @@ const THEM: Holder = Holder(2);
 
 /// What goes wrong with one piece of work.
 #[derive(Clone, Copy, Debug)]
-enum Luck {
+enum Mishap {
     Honest {
         names_the_row: bool,
     },
@@ -31,7 +31,7 @@ enum Luck {
 #[derive(Clone, Debug)]
 enum Act {
     Submit { flow: usize, rows: usize },
-    Answer { which: usize, luck: Luck },
+    Answer { which: usize, luck: Mishap },
     ZombieEnds { which: usize, commits: bool },
     Takeover { flow: usize },
     Pass { ms: u64 },
@@ -125,17 +125,17 @@ impl Sink {
         }
     }
 
-    fn work(&mut self, work: &Work<Rows>, luck: Luck) -> Answer {
+    fn work(&mut self, work: &Work<Rows>, luck: Mishap) -> Answer {
         let gone = || Reason::new(Code::SinkUnreachable, "gone");
         match (work, luck) {
-            (_, Luck::Unreachable) => Answer::Again { target: None, reason: gone() },
-            (Work::Look(_) | Work::Probe(_), Luck::LostBefore | Luck::LostAfter | Luck::Zombie) => {
+            (_, Mishap::Unreachable) => Answer::Again { target: None, reason: gone() },
+            (Work::Look(_) | Work::Probe(_), Mishap::LostBefore | Mishap::LostAfter | Mishap::Zombie) => {
                 Answer::Again { target: None, reason: gone() }
             }
             (Work::Look(flows), _) => {
                 Answer::Looked(flows.iter().map(|flow| (flow.clone(), self.stored(flow))).collect())
             }
-            (Work::Probe(_) | Work::Commit { .. }, Luck::InTheWay) => {
+            (Work::Probe(_) | Work::Commit { .. }, Mishap::InTheWay) => {
                 Answer::Again { target: Some("t".into()), reason: gone() }
             }
             (Work::Probe(member), luck) => {
@@ -143,20 +143,20 @@ impl Sink {
                 self.end_zombies_of(&part, true);
                 self.refuses(&part).map_or(Answer::Done { aside: Vec::new() }, |row| refusal(row, luck))
             }
-            (Work::Commit { .. }, Luck::LostBefore) => Answer::Ambiguous(gone()),
+            (Work::Commit { .. }, Mishap::LostBefore) => Answer::Ambiguous(gone()),
             (Work::Commit { nonce, members, .. }, luck) => {
                 let parts: Vec<Part> = members.iter().map(Part::of).collect();
-                self.end_zombies_of(&parts, matches!(luck, Luck::Honest { names_the_row: true } | Luck::LostAfter));
+                self.end_zombies_of(&parts, matches!(luck, Mishap::Honest { names_the_row: true } | Mishap::LostAfter));
                 if let Some(row) = self.refuses(&parts) {
                     return refusal(row, luck);
                 }
-                if matches!(luck, Luck::Zombie) {
+                if matches!(luck, Mishap::Zombie) {
                     self.zombies.push((*nonce, parts));
                     return Answer::Ambiguous(gone());
                 }
                 match (self.commit(*nonce, &parts), luck) {
                     (Err(fenced), _) => fenced,
-                    (Ok(()), Luck::LostAfter) => Answer::Ambiguous(gone()),
+                    (Ok(()), Mishap::LostAfter) => Answer::Ambiguous(gone()),
                     (Ok(()), _) => Answer::Done { aside: Vec::new() },
                 }
             }
@@ -164,8 +164,8 @@ impl Sink {
     }
 }
 
-fn refusal(row: (Ticket, usize), luck: Luck) -> Answer {
-    let named = matches!(luck, Luck::Honest { names_the_row: true });
+fn refusal(row: (Ticket, usize), luck: Mishap) -> Answer {
+    let named = matches!(luck, Mishap::Honest { names_the_row: true });
     Answer::Refused(RowRefusal {
         error: "no".into(),
         target: Some("t".into()),
@@ -237,7 +237,7 @@ impl World {
         self.step(Input::Submit(Submission { ticket, flow, token, holder: US, seq, target, until: None, load }));
     }
 
-    fn answer(&mut self, which: usize, luck: Luck) {
+    fn answer(&mut self, which: usize, luck: Mishap) {
         let Some(batch) = self.open.keys().nth(which % self.open.len().max(1)).copied() else { return };
         let work = self.open.remove(&batch).unwrap();
         let answer = self.sink.work(&work, luck);
@@ -302,7 +302,7 @@ impl World {
             if self.open.is_empty() {
                 self.act(Act::Pass { ms: 50 });
             } else {
-                self.answer(0, Luck::Honest { names_the_row: turn % 2 == 0 });
+                self.answer(0, Mishap::Honest { names_the_row: turn % 2 == 0 });
             }
         }
         assert!(self.open.is_empty());
@@ -329,14 +329,14 @@ fn flows_of(work: &Work<Rows>) -> Vec<FlowId> {
     }
 }
 
-fn luck() -> impl Strategy<Value = Luck> {
+fn luck() -> impl Strategy<Value = Mishap> {
     prop_oneof![
-        6 => any::<bool>().prop_map(|names_the_row| Luck::Honest { names_the_row }),
-        1 => Just(Luck::LostBefore),
-        2 => Just(Luck::LostAfter),
-        2 => Just(Luck::Zombie),
-        1 => Just(Luck::Unreachable),
-        1 => Just(Luck::InTheWay),
+        6 => any::<bool>().prop_map(|names_the_row| Mishap::Honest { names_the_row }),
+        1 => Just(Mishap::LostBefore),
+        2 => Just(Mishap::LostAfter),
+        2 => Just(Mishap::Zombie),
+        1 => Just(Mishap::Unreachable),
+        1 => Just(Mishap::InTheWay),
     ]
 }
 

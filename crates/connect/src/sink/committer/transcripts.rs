@@ -29,16 +29,16 @@ fn token() -> Token {
 }
 
 /// The machine, its clock, and a reader's names for its numbers.
-struct Scene {
+struct Scenario {
     machine: Committer<Rows>,
     now: Moment,
     tickets: Vec<String>,
     nonces: Vec<Nonce>,
 }
 
-impl Scene {
-    fn new(writers: usize) -> Scene {
-        Scene {
+impl Scenario {
+    fn new(writers: usize) -> Scenario {
+        Scenario {
             machine: Committer::new(writers, Dice::from_seed(1)),
             now: Moment(1000),
             tickets: Vec::new(),
@@ -48,8 +48,8 @@ impl Scene {
 
     /// The only writer was busy while these flows' rows gathered (target, flow, rows): they have
     /// just gone out together, as batch 2.
-    fn gathered(loads: &[(&str, &str, usize)]) -> Scene {
-        let mut s = Scene::new(1);
+    fn gathered(loads: &[(&str, &str, usize)]) -> Scenario {
+        let mut s = Scenario::new(1);
         s.submit("x", 1);
         for (target, flow, rows) in loads {
             s.submit_to(target, flow, *rows, None);
@@ -168,7 +168,7 @@ const NOTHING: [&str; 0] = [];
 
 #[test]
 fn an_idle_writer_sends_at_once_and_while_all_are_busy_the_next_batch_gathers() {
-    let mut s = Scene::new(1);
+    let mut s = Scenario::new(1);
     assert_eq!(s.submit("b", 3), ["writer 0: 1 commits b[0..3] as n1"]);
     assert_eq!(s.submit("c", 1), NOTHING);
     assert_eq!(s.submit("a", 2), NOTHING);
@@ -179,7 +179,7 @@ fn an_idle_writer_sends_at_once_and_while_all_are_busy_the_next_batch_gathers() 
 
 #[test]
 fn two_small_batches_start_a_few_milliseconds_apart_and_a_full_one_does_not_wait() {
-    let mut s = Scene::new(3);
+    let mut s = Scenario::new(3);
     assert_eq!(s.submit("a", 1), ["writer 0: 1 commits a[0..1] as n1"]);
     assert_eq!(s.submit("b", 1), NOTHING);
     assert_eq!(s.machine.wake(s.now), Some(Moment(1005)));
@@ -189,7 +189,7 @@ fn two_small_batches_start_a_few_milliseconds_apart_and_a_full_one_does_not_wait
 
 #[test]
 fn a_flow_is_in_at_most_one_open_batch() {
-    let mut s = Scene::new(2);
+    let mut s = Scenario::new(2);
     assert_eq!(s.submit("a", 1), ["writer 0: 1 commits a[0..1] as n1"]);
     assert_eq!(s.submit("a", 2), NOTHING);
     assert_eq!(s.after(50), NOTHING);
@@ -198,7 +198,7 @@ fn a_flow_is_in_at_most_one_open_batch() {
 
 #[test]
 fn a_fenced_flow_is_dropped_out_and_the_others_go_again() {
-    let mut s = Scene::new(1);
+    let mut s = Scenario::new(1);
     s.submit("x", 1);
     s.submit("a", 1);
     s.submit("b", 1);
@@ -211,7 +211,7 @@ fn a_fenced_flow_is_dropped_out_and_the_others_go_again() {
 
 #[test]
 fn a_flow_that_is_fenced_while_its_bad_row_is_looked_for_tries_no_more() {
-    let mut s = Scene::new(1);
+    let mut s = Scenario::new(1);
     s.submit("a", 4);
     assert_eq!(s.refused(1), ["writer 0: 2 tries a[0..2]"]);
     let fenced = Answer::Fenced(vec![(flow("a"), Some(stored(Token::first(1, 9), 8, Nonce(1))))]);
@@ -220,7 +220,7 @@ fn a_flow_that_is_fenced_while_its_bad_row_is_looked_for_tries_no_more() {
 
 #[test]
 fn a_clone_with_the_same_token_and_a_stale_sequence_is_fenced() {
-    let mut s = Scene::new(1);
+    let mut s = Scenario::new(1);
     s.submit("a", 1);
     let fenced = Answer::Fenced(vec![(flow("a"), Some(stored(token(), 5, Nonce(1))))]);
     assert_eq!(s.answer(1, fenced), ["a: fenced by 1.1.0"]);
@@ -228,7 +228,7 @@ fn a_clone_with_the_same_token_and_a_stale_sequence_is_fenced() {
 
 #[test]
 fn a_commit_without_an_answer_is_looked_for_and_found() {
-    let mut s = Scene::gathered(&[("t", "a", 2), ("t", "b", 1)]);
+    let mut s = Scenario::gathered(&[("t", "a", 2), ("t", "b", 1)]);
     assert_eq!(s.answer(2, Answer::Ambiguous(lost())), ["writer 0: 3 looks at a b"]);
     // The row of `a` carries the attempt's nonce; that of `b` has moved on since.
     let seen = looked(&[("a", stored(token(), 5, s.nonce(2))), ("b", stored(Token::first(1, 4), 9, Nonce(3)))]);
@@ -237,7 +237,7 @@ fn a_commit_without_an_answer_is_looked_for_and_found() {
 
 #[test]
 fn a_commit_that_did_not_happen_is_repeated_and_its_zombie_is_recognised() {
-    let mut s = Scene::new(1);
+    let mut s = Scenario::new(1);
     s.submit("a", 2);
     assert_eq!(s.answer(1, Answer::Ambiguous(lost())), ["writer 0: 2 looks at a"]);
     let before = stored(token(), 4, Nonce(3));
@@ -249,7 +249,7 @@ fn a_commit_that_did_not_happen_is_repeated_and_its_zombie_is_recognised() {
 
 #[test]
 fn a_refusal_after_an_unanswered_commit_means_nothing_before_somebody_looked() {
-    let mut s = Scene::new(1);
+    let mut s = Scenario::new(1);
     s.submit("a", 2);
     s.answer(1, Answer::Ambiguous(lost()));
     s.answer(2, looked(&[("a", stored(token(), 4, Nonce(3)))]));
@@ -260,7 +260,7 @@ fn a_refusal_after_an_unanswered_commit_means_nothing_before_somebody_looked() {
 
 #[test]
 fn a_refusal_is_forgotten_when_the_look_took_somebody_out_of_the_batch() {
-    let mut s = Scene::new(1);
+    let mut s = Scenario::new(1);
     s.submit("a", 1);
     s.submit("b", 1);
     assert_eq!(s.answer(1, Answer::Ambiguous(lost())), ["writer 0: 2 looks at a b"]);
@@ -273,7 +273,7 @@ fn a_refusal_is_forgotten_when_the_look_took_somebody_out_of_the_batch() {
 
 #[test]
 fn a_bad_row_is_found_by_flow_and_then_by_row_and_only_it_is_kept_aside() {
-    let mut s = Scene::new(1);
+    let mut s = Scenario::new(1);
     s.submit("x", 1);
     for name in ["a", "b", "c", "d"] {
         s.submit(name, 4);
@@ -294,7 +294,7 @@ fn a_bad_row_is_found_by_flow_and_then_by_row_and_only_it_is_kept_aside() {
 
 #[test]
 fn where_the_sink_names_the_table_and_the_row_the_search_is_short() {
-    let mut s = Scene::gathered(&[("t", "a", 100), ("t", "b", 100), ("u", "c", 100)]);
+    let mut s = Scenario::gathered(&[("t", "a", 100), ("t", "b", 100), ("u", "c", 100)]);
     let named = |row| {
         Answer::Refused(RowRefusal {
             error: "no".into(),
@@ -313,7 +313,7 @@ fn where_the_sink_names_the_table_and_the_row_the_search_is_short() {
 
 #[test]
 fn suspects_never_take_the_last_writer() {
-    let mut s = Scene::new(2);
+    let mut s = Scenario::new(2);
     s.submit("a", 4);
     assert_eq!(s.refused(1), ["writer 0: 2 tries a[0..2]"]);
     s.after(5);
@@ -328,7 +328,7 @@ fn suspects_never_take_the_last_writer() {
 
 #[test]
 fn a_table_that_is_missing_fails_its_flows_at_once_and_no_others() {
-    let mut s = Scene::gathered(&[("t", "a", 9), ("u", "b", 9)]);
+    let mut s = Scenario::gathered(&[("t", "a", 9), ("u", "b", 9)]);
     let unfit = Answer::Unfit { target: Some("t".into()), reason: Reason::new(Code::SinkRefuses, "no table t") };
     assert_eq!(s.answer(2, unfit), ["a: failed: sink_refuses: no table t"]);
     assert_eq!(s.after(5), ["writer 0: 3 commits b[0..9] as n3"]);
@@ -336,7 +336,7 @@ fn a_table_that_is_missing_fails_its_flows_at_once_and_no_others() {
 
 #[test]
 fn a_locked_table_delays_its_own_flows_only() {
-    let mut s = Scene::gathered(&[("t", "a", 9), ("u", "b", 9)]);
+    let mut s = Scenario::gathered(&[("t", "a", 9), ("u", "b", 9)]);
     let locked = Answer::Again { target: Some("t".into()), reason: Reason::new(Code::SinkRefuses, "t is locked") };
     assert_eq!(s.answer(2, locked.clone()), NOTHING);
     assert_eq!(s.after(5), ["writer 0: 3 commits b[0..9] as n3"]);
@@ -348,7 +348,7 @@ fn a_locked_table_delays_its_own_flows_only() {
 
 #[test]
 fn a_flow_whose_fence_somebody_holds_waits_apart_and_the_others_go_again_at_once() {
-    let mut s = Scene::new(2);
+    let mut s = Scenario::new(2);
     s.submit("x", 1);
     s.submit("a", 1);
     s.submit("b", 1);
@@ -363,7 +363,7 @@ fn a_flow_whose_fence_somebody_holds_waits_apart_and_the_others_go_again_at_once
 
 #[test]
 fn a_short_outage_is_ridden_through_and_a_long_one_is_told() {
-    let mut s = Scene::new(1);
+    let mut s = Scenario::new(1);
     s.submit("a", 1);
     let refused = || Answer::Again { target: None, reason: lost() };
     assert_eq!(s.answer(1, refused()), ["writer 0: 2 commits a[0..1] as n2"], "the first repetition is at once");
@@ -380,7 +380,7 @@ fn a_short_outage_is_ridden_through_and_a_long_one_is_told() {
 
 #[test]
 fn a_strict_write_is_cut_off_when_its_permit_ends() {
-    let mut s = Scene::new(1);
+    let mut s = Scenario::new(1);
     s.submit("x", 1);
     s.submit_to("t", "strict", 1, Some(1100));
     s.submit_to("t", "fenced", 1, None);
@@ -404,7 +404,7 @@ fn a_strict_write_is_cut_off_when_its_permit_ends() {
 
 #[test]
 fn a_strict_write_lives_as_long_as_its_session_is_renewed() {
-    let mut s = Scene::new(1);
+    let mut s = Scenario::new(1);
     let session = Validity::until(Moment(1100));
     s.submit_under(Some(session.clone()), "t", "a", 1);
     s.submit_under(Some(session.clone()), "t", "b", 1);
@@ -421,7 +421,7 @@ fn a_strict_write_lives_as_long_as_its_session_is_renewed() {
 
 #[test]
 fn a_flow_that_was_told_is_not_sent_again_while_its_old_batch_is_open() {
-    let mut s = Scene::new(2);
+    let mut s = Scenario::new(2);
     s.submit_to("t", "a", 1, Some(1100));
     assert_eq!(s.after(100).len(), 2);
     assert_eq!(s.submit("a", 2), NOTHING);
@@ -431,7 +431,7 @@ fn a_flow_that_was_told_is_not_sent_again_while_its_old_batch_is_open() {
 
 #[test]
 fn what_nobody_waits_for_is_not_sent_if_it_has_not_been() {
-    let mut s = Scene::new(1);
+    let mut s = Scenario::new(1);
     s.submit("a", 1);
     s.submit("b", 1);
     s.submit("c", 1);
@@ -444,7 +444,7 @@ fn what_nobody_waits_for_is_not_sent_if_it_has_not_been() {
 
 #[test]
 fn who_refuses_the_batch_but_none_of_its_rows_is_not_asked_for_ever() {
-    let mut s = Scene::new(1);
+    let mut s = Scenario::new(1);
     s.submit("a", 2);
     s.refused(1);
     s.done(2);
@@ -453,7 +453,7 @@ fn who_refuses_the_batch_but_none_of_its_rows_is_not_asked_for_ever() {
 
 #[test]
 fn rows_that_the_writer_kept_aside_itself_are_counted() {
-    let mut s = Scene::new(1);
+    let mut s = Scenario::new(1);
     s.submit("a", 5);
     assert_eq!(s.answer(1, Answer::Done { aside: vec![(Ticket(0), 2)] }), ["a: 3 settled, 2 aside"]);
 }

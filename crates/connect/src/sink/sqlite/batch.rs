@@ -16,7 +16,7 @@ use super::{
     fault::Fault as Meaning,
     fence,
     insert::{Halt, insert},
-    rejected::Aside,
+    rejected::RejectedCounts,
     table::{Layout, Table, ensure_own, has_own},
     thread::Claim,
 };
@@ -34,7 +34,7 @@ pub(super) struct Tables {
     /// SQLite counts the changes to a file's tables.
     version: Option<i64>,
     layouts: HashMap<Target, Arc<Layout>>,
-    aside: Aside,
+    aside: RejectedCounts,
 }
 
 /// A batch that would only move the position past rows that nobody stores.
@@ -59,7 +59,7 @@ fn refused(
 
 impl Tables {
     pub(super) fn of(file: String) -> Tables {
-        Tables { file, own: false, version: None, layouts: HashMap::new(), aside: Aside::default() }
+        Tables { file, own: false, version: None, layouts: HashMap::new(), aside: RejectedCounts::default() }
     }
 
     /// After a transaction that was not committed, and in another file.

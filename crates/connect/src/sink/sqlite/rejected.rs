@@ -23,9 +23,9 @@ const BEYOND: usize = ASIDE_KEPT / 10;
 
 /// How many records of each flow came in since older ones were forgotten.
 #[derive(Default)]
-pub(super) struct Aside(HashMap<FlowId, usize>);
+pub(super) struct RejectedCounts(HashMap<FlowId, usize>);
 
-impl Aside {
+impl RejectedCounts {
     /// Keeps aside what the batch brought, and the rows that the table refused.
     pub(super) fn keep(
         &mut self,

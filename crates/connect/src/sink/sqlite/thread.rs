@@ -73,8 +73,8 @@ pub(super) fn start(
     closing: Arc<AtomicBool>,
 ) {
     let tables = Tables::of(path.display().to_string());
-    let keeper = Keeper { path, world, answers, closing, file: None, tables };
-    let spawned = thread::Builder::new().name("tenure-sqlite".to_owned()).spawn(move || keeper.run(&jobs));
+    let writer = FileWriter { path, world, answers, closing, file: None, tables };
+    let spawned = thread::Builder::new().name("tenure-sqlite".to_owned()).spawn(move || writer.run(&jobs));
     if let Err(error) = spawned {
         warn!(%error, "no thread for an SQLite sink; its flows will fail and be started again");
     }
@@ -99,7 +99,7 @@ enum Done<T> {
     Undo(T),
 }
 
-struct Keeper {
+struct FileWriter {
     path: PathBuf,
     world: Arc<dyn World>,
     answers: Answers,
@@ -108,7 +108,7 @@ struct Keeper {
     tables: Tables,
 }
 
-impl Keeper {
+impl FileWriter {
     fn run(mut self, jobs: &Receiver<Job>) {
         loop {
             let job = match jobs.recv_timeout(WATCH_EVERY) {

@@ -29,7 +29,7 @@ use tokio_postgres::{
 use tokio_postgres_rustls::MakeRustlsConnect;
 use tracing::debug;
 
-use super::{Address, Host, PATIENCE, Place, Wanted, refuses};
+use super::{Address, Host, HostKind, PATIENCE, Wanted, refuses};
 use crate::{attempts::first_of, certificate, sink::postgres::session::spoken};
 
 /// A peer that acknowledges nothing for this long is gone.
@@ -152,7 +152,7 @@ impl Login {
 
     async fn at(&self, host: &Host, accepted: &AtomicBool) -> Result<LoggedIn, Refusal> {
         let addresses: Vec<SocketAddr> = match &host.at {
-            Place::Socket(directory) => {
+            HostKind::Socket(directory) => {
                 let socket = directory.join(format!(".s.PGSQL.{}", host.port));
                 let stream = UnixStream::connect(socket).await.map_err(Refusal::new)?;
                 accepted.store(true, Ordering::Relaxed);
@@ -160,8 +160,8 @@ impl Login {
                 let logged_in = self.over(stream, &host.name, SslMode::Disable).await;
                 return suited(logged_in.map_err(|error| Refusal::new(told(&error)))?, self.wanted).await;
             }
-            Place::Ip(ip) => vec![(*ip, host.port).into()],
-            Place::Named => lookup_host((host.name.as_str(), host.port)).await.map_err(Refusal::new)?.collect(),
+            HostKind::Ip(ip) => vec![(*ip, host.port).into()],
+            HostKind::Named => lookup_host((host.name.as_str(), host.port)).await.map_err(Refusal::new)?.collect(),
         };
         let head_start = self.head_start(addresses.len());
         let attempts = addresses.into_iter().map(|address| async move {

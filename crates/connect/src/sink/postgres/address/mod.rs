@@ -46,11 +46,11 @@ pub(super) struct Address {
 struct Host {
     /// As it was given; certificates speak of it.
     name: String,
-    at: Place,
+    at: HostKind,
     port: u16,
 }
 
-enum Place {
+enum HostKind {
     /// The name has to be looked up.
     Named,
     Ip(IpAddr),
@@ -157,9 +157,11 @@ fn hosts(given: &Given) -> Result<Vec<Host>, String> {
         };
         let name = names.get(n).or(addresses.get(n)).copied().unwrap_or_default().to_owned();
         let at = match addresses.get(n) {
-            Some(address) => Place::Ip(address.parse().map_err(|_| "hostaddr holds something else than IP addresses")?),
-            None if name.starts_with('/') => Place::Socket(name.clone().into()),
-            None => Place::Named,
+            Some(address) => {
+                HostKind::Ip(address.parse().map_err(|_| "hostaddr holds something else than IP addresses")?)
+            }
+            None if name.starts_with('/') => HostKind::Socket(name.clone().into()),
+            None => HostKind::Named,
         };
         Ok(Host { name, at, port })
     };

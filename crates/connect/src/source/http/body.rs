@@ -13,7 +13,7 @@ use crate::{
     source::{Chunk, End, Source, events::Events, upstreams::Call},
 };
 
-pub(super) struct Answer {
+pub(super) struct ResponseBody {
     pub(super) body: HttpBody,
     pub(super) framing: Framing,
     /// What the proper end of the body means for a last line without a line break.
@@ -35,7 +35,7 @@ pub(super) enum Framing {
     },
 }
 
-impl Source for Answer {
+impl Source for ResponseBody {
     fn poll_next(&mut self, cx: &mut Context<'_>, take: &mut dyn FnMut(Chunk<'_>)) -> Poll<Result<(), Reason>> {
         let detail = match ready!(self.body.poll_next(cx)) {
             Ok(Some(bytes)) => {
