@@ -12,19 +12,19 @@ use tracing::warn;
 use crate::{
     config::EngineConfig,
     data_dir::{DataDir, Identity, random_id},
+    discovery::{self, Begin},
     error::EngineError,
-    handshake::{Channel, Cluster, Dialer},
+    handshake::{Channel, Dialer, SharedClusterId},
     log::{
         WriterMode,
         disk::{Disk, Loaded},
     },
-    meeting::{self, Begin},
-    recovery, reentry,
+    recovery, rejoin,
     rpc::{NoAnswer, Rpc, Rpcs},
     snapshot::Snapshots,
     state_machine::StateMachine,
     transport::Listener,
-    wire::{Answer, Ask, Request},
+    wire::{Ask, Request, Response},
 };
 
 /// How often it is said that nobody has answered yet.
@@ -71,9 +71,9 @@ pub(crate) async fn settle(
         }
         return match &loaded.stamp {
             Some(stamp) if *stamp == identity.stamp() => go_on(config, dir, addr, (identity, disk, loaded)).await,
-            Some(stamp) if reentry::is_half_done(stamp, &identity) => {
+            Some(stamp) if rejoin::is_half_done(stamp, &identity) => {
                 let another = Identity { member: stamp.member, founder: false, ..identity };
-                reentry::become_another(dir, &disk, &Snapshots::open(dir, config.log_writer)?, &another)?;
+                rejoin::become_another(dir, &disk, &Snapshots::open(dir, config.log_writer)?, &another)?;
                 Ok((another, disk, Loaded::default()))
             }
             Some(stamp) if recovery::is_half_done(stamp, &identity) => {
@@ -112,11 +112,11 @@ async fn go_on(
     (identity, disk, loaded): (Identity, Disk, Loaded),
 ) -> Result<(Identity, Disk, Loaded), EngineError> {
     let snapshots = Snapshots::open(dir, config.log_writer)?;
-    let mut others = reentry::others(&loaded, snapshots.newest_membership()?, identity.member);
+    let mut others = rejoin::others(&loaded, snapshots.newest_membership()?, identity.member);
     others.extend(config.join.iter().cloned());
     others.remove(addr);
-    let lines = lines(config, Cluster::from(OnceLock::from(identity.cluster)));
-    if !reentry::was_removed(&lines, identity.member, &others, &config.timing).await {
+    let lines = lines(config, SharedClusterId::from(OnceLock::from(identity.cluster)));
+    if !rejoin::was_removed(&lines, identity.member, &others, &config.timing).await {
         return Ok((identity, disk, loaded));
     }
     warn!("member {} was removed from the cluster; this server joins it anew", identity.member);
@@ -126,11 +126,11 @@ async fn go_on(
         return Err(EngineError::Join { why });
     }
     let another = Identity { member, founder: false, ..identity };
-    reentry::become_another(dir, &disk, &snapshots, &another)?;
+    rejoin::become_another(dir, &disk, &snapshots, &another)?;
     Ok((another, disk, Loaded::default()))
 }
 
-pub(crate) fn lines(config: &EngineConfig, cluster: Cluster) -> Rpcs<Ask, Answer> {
+pub(crate) fn lines(config: &EngineConfig, cluster: SharedClusterId) -> Rpcs<Ask, Response> {
     let dialer = Dialer::new(Arc::clone(&config.transport), config.timing.connect);
     Rpcs::new(dialer, cluster, Channel::Store, config.timing.rpc)
 }
@@ -151,7 +151,7 @@ async fn new_identity(config: &EngineConfig, addr: &str, listener: &mut dyn List
         return founder();
     }
     let met = match config.expect {
-        Some(expect) => match meeting::begin(config, home, listener, expect).await {
+        Some(expect) => match discovery::begin(config, home, listener, expect).await {
             Begin::Found => return founder(),
             Begin::Join(server) => Some(server),
         },
@@ -169,7 +169,7 @@ async fn new_identity(config: &EngineConfig, addr: &str, listener: &mut dyn List
 /// Asks one server after the other until one takes us in.
 async fn join(config: &EngineConfig, others: &[&String], addr: &str) -> Result<(u128, u64), EngineError> {
     let until = Instant::now() + config.timing.join;
-    let lines = lines(config, Cluster::default());
+    let lines = lines(config, SharedClusterId::default());
     let mut heard: BTreeMap<String, String> = BTreeMap::new();
     let mut told = Instant::now();
     while Instant::now() < until {
@@ -214,14 +214,14 @@ enum Objection {
     Final(String),
 }
 
-async fn ask_to_join(line: &Rpc<Ask, Answer>, config: &EngineConfig, addr: &str) -> Result<(u128, u64), Objection> {
+async fn ask_to_join(line: &Rpc<Ask, Response>, config: &EngineConfig, addr: &str) -> Result<(u128, u64), Objection> {
     let request = Request::Join { name: config.name.clone(), addr: addr.to_owned() };
     let patience = config.timing.commit + config.timing.offer + config.timing.rpc;
     match line.call(Ask { relayed: false, request }, patience).await {
-        Ok(Answer::Joined { cluster, member }) => Ok((cluster, member)),
-        Ok(Answer::Refused(why)) => Err(Objection::Final(why)),
-        Ok(Answer::NotLeader { .. }) => Err(Objection::ForNow(format!("it knows no leader; {NO_LEADER}"))),
-        Ok(Answer::Unavailable(why)) => Err(Objection::ForNow(format!("{why}; {NO_LEADER}"))),
+        Ok(Response::Joined { cluster, member }) => Ok((cluster, member)),
+        Ok(Response::Refused(why)) => Err(Objection::Final(why)),
+        Ok(Response::NotLeader { .. }) => Err(Objection::ForNow(format!("it knows no leader; {NO_LEADER}"))),
+        Ok(Response::Unavailable(why)) => Err(Objection::ForNow(format!("{why}; {NO_LEADER}"))),
         Ok(other) => Err(Objection::ForNow(other.unexpected())),
         Err(NoAnswer::NotSent(why) | NoAnswer::Lost(why)) => Err(Objection::ForNow(why)),
     }

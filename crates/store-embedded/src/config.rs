@@ -8,7 +8,7 @@ use crate::{
     datagram::AppInlet,
     error::EngineError,
     fatal::FatalHook,
-    filesystem::{Drive, System},
+    filesystem::{Filesystem, System},
     log::{WriterMode, disk::LogBackend},
     recovery::ForcedRecovery,
     timing::RaftTiming,
@@ -43,7 +43,7 @@ pub struct EngineConfig {
     /// Where the application's frames go; without it they are not taken.
     pub app: Option<AppInlet>,
     /// Where the data directory lies.
-    pub drive: Arc<dyn Drive>,
+    pub filesystem: Arc<dyn Filesystem>,
     /// How the log reaches its bytes.
     pub log_backend: LogBackend,
     /// Who runs the disk's work.
@@ -69,7 +69,7 @@ impl EngineConfig {
             transport: Arc::new(TcpTransport),
             fatal: FatalHook::default(),
             app: None,
-            drive: Arc::new(System),
+            filesystem: Arc::new(System),
             log_backend: LogBackend::default(),
             log_writer: WriterMode::default(),
             snapshot_entries: 10_000,

@@ -19,19 +19,19 @@ use tokio::{
 
 use crate::{
     accept,
-    data_dir::Home,
+    data_dir::DirectoryId,
     lessor::{Lessor, NotRenewed},
     log::Log,
     members::Members,
     raft::{Leadership, LogId, Metrics, Outcome, Proposal, Raft},
-    read_index::{NoProof, Proofs},
+    read_index::{NoProof, ReadIndexQueue},
     rpc::{NoAnswer, Rpcs},
     snapshot::Snapshots,
     state_machine::{Mark, Shared},
     status::EngineStatus,
     timing::RaftTiming,
     transport::Transport,
-    wire::{Answer, Ask, Request},
+    wire::{Ask, Request, Response},
 };
 
 /// A pause before a request that was surely not served is offered again.
@@ -41,7 +41,7 @@ const AGAIN: Duration = Duration::from_millis(20);
 pub(crate) struct Core {
     pub(crate) me: u64,
     pub(crate) cluster: u128,
-    pub(crate) home: Home,
+    pub(crate) home: DirectoryId,
     pub(crate) name: String,
     pub(crate) addr: String,
     pub(crate) transport: Arc<dyn Transport>,
@@ -52,8 +52,8 @@ pub(crate) struct Core {
     pub(crate) snapshots: Arc<Snapshots>,
     pub(crate) log: Log,
     pub(crate) lessor: Lessor,
-    pub(crate) proofs: Proofs,
-    pub(crate) lines: Rpcs<Ask, Answer>,
+    pub(crate) proofs: ReadIndexQueue,
+    pub(crate) lines: Rpcs<Ask, Response>,
     pub(crate) timing: RaftTiming,
     pub(crate) members: Members,
     /// Wakes the task that looks after the members.
@@ -99,36 +99,36 @@ impl Core {
 
     /// Does a request here if this server leads, else through the leader. What surely was not done
     /// is offered again for a while; what may have been done never is.
-    pub(crate) async fn lead(&self, request: Request, relayed: bool) -> Answer {
+    pub(crate) async fn lead(&self, request: Request, relayed: bool) -> Response {
         let until = Instant::now() + self.timing.offer;
         loop {
             let leader = match self.here(request.clone()).await {
-                Answer::NotLeader { leader } => leader,
+                Response::NotLeader { leader } => leader,
                 answer => return answer,
             };
             if relayed {
-                return Answer::NotLeader { leader };
+                return Response::NotLeader { leader };
             }
             if let Some(answer) = self.relay(leader, &request).await {
                 return answer;
             }
             if Instant::now() >= until || *self.stopping.borrow() {
-                return Answer::Unavailable("no server leads: there is no quorum, or an election is on".to_owned());
+                return Response::Unavailable("no server leads: there is no quorum, or an election is on".to_owned());
             }
             tokio::time::sleep(AGAIN).await;
         }
     }
 
     /// `None` when the request surely was not done, or may be asked twice.
-    async fn relay(&self, leader: Option<String>, request: &Request) -> Option<Answer> {
+    async fn relay(&self, leader: Option<String>, request: &Request) -> Option<Response> {
         let addr = leader.or_else(|| self.leader_addr()).filter(|addr| *addr != self.addr)?;
         let patience = if request.is_repeatable() { self.timing.rpc } else { self.timing.commit + self.timing.rpc };
         let ask = Ask { relayed: true, request: request.clone() };
         match self.lines.to(&addr).call(ask, patience).await {
-            Ok(Answer::NotLeader { .. }) | Err(NoAnswer::NotSent(_)) => None,
+            Ok(Response::NotLeader { .. }) | Err(NoAnswer::NotSent(_)) => None,
             Ok(answer) => Some(answer),
             Err(NoAnswer::Lost(_)) if request.is_repeatable() => None,
-            Err(NoAnswer::Lost(why)) => Some(Answer::Unknown(format!("the leader at {addr}: {why}"))),
+            Err(NoAnswer::Lost(why)) => Some(Response::Unknown(format!("the leader at {addr}: {why}"))),
         }
     }
 
@@ -139,61 +139,63 @@ impl Core {
     }
 
     /// Does a request if this server leads.
-    pub(crate) async fn here(&self, request: Request) -> Answer {
+    pub(crate) async fn here(&self, request: Request) -> Response {
         match request {
             Request::Commit(txn) => self.write(Command::Txn(txn)).await,
             Request::Grant(ttl) => self.write(Command::grant(ttl)).await,
             Request::Revoke(lease) => self.write(Command::Revoke(lease)).await,
             Request::KeepAlive(lease) => self.renew(lease).await,
             Request::ReadIndex => match self.proofs.obtain().await {
-                Ok(index) => Answer::ReadIndex(index),
+                Ok(index) => Response::ReadIndex(index),
                 Err(e) => e.into(),
             },
             Request::Join { name, addr } => self.join(name, addr).await,
             Request::Move { member, name, addr } => self.relocate(member, name, addr).await,
             Request::Remove { member } => self.remove(member).await,
-            Request::Read(_) | Request::Status => Answer::Unavailable("any server answers this itself".to_owned()),
+            Request::Read(_) | Request::Status => Response::Unavailable("any server answers this itself".to_owned()),
         }
     }
 
-    async fn write(&self, command: Command) -> Answer {
+    async fn write(&self, command: Command) -> Response {
         match self.propose(command.into()).await {
             Proposed::Applied(Outcome::Reply(reply)) => reply.into(),
-            Proposed::Applied(Outcome::Stale | Outcome::Nothing) => Answer::Unavailable("it had no effect".to_owned()),
-            Proposed::Elsewhere(leader) => Answer::NotLeader { leader },
-            Proposed::Unknown(why) => Answer::Unknown(why),
+            Proposed::Applied(Outcome::Stale | Outcome::Nothing) => {
+                Response::Unavailable("it had no effect".to_owned())
+            }
+            Proposed::Elsewhere(leader) => Response::NotLeader { leader },
+            Proposed::Unknown(why) => Response::Unknown(why),
         }
     }
 
     /// Only with a proof obtained after the receipt: a deposed leader must not promise time.
-    async fn renew(&self, lease: LeaseId) -> Answer {
+    async fn renew(&self, lease: LeaseId) -> Response {
         let proof = match self.proofs.obtain().await {
             Ok(proof) => proof,
             Err(e) => return e.into(),
         };
         if !self.reach(proof, self.timing.rpc).await {
-            return Answer::Unavailable("this server is behind".to_owned());
+            return Response::Unavailable("this server is behind".to_owned());
         }
         // The proof may have come late: another leadership, even of this server, measures by itself.
         if self.leadership() != Some(proof.leader_id) {
-            return Answer::NotLeader { leader: self.leader_addr() };
+            return Response::NotLeader { leader: self.leader_addr() };
         }
         let renewed =
             self.shared.look(|applied| self.lessor.renew(lease, proof.leader_id, &applied.state, Instant::now()));
         match renewed {
-            Ok(renewal) => Answer::Renewed(renewal),
-            Err(NotRenewed::Deposed) => Answer::NotLeader { leader: self.leader_addr() },
-            Err(NotRenewed::Ending) => Answer::Unavailable(format!("the end of {lease} has been proposed")),
+            Ok(renewal) => Response::Renewed(renewal),
+            Err(NotRenewed::Deposed) => Response::NotLeader { leader: self.leader_addr() },
+            Err(NotRenewed::Ending) => Response::Unavailable(format!("the end of {lease} has been proposed")),
         }
     }
 
     /// Every request, from wherever.
-    pub(crate) async fn answer(&self, Ask { relayed, request }: Ask) -> Answer {
+    pub(crate) async fn answer(&self, Ask { relayed, request }: Ask) -> Response {
         match request {
-            Request::Status => Answer::Status(Box::new(self.status())),
+            Request::Status => Response::Status(Box::new(self.status())),
             Request::Read(prefixes) => match self.read(&Prefixes::new(prefixes)).await {
-                Ok(Snapshot { at, entries }) => Answer::Snapshot { at, entries },
-                Err(Unavailable { why }) => Answer::Unavailable(why),
+                Ok(Snapshot { at, entries }) => Response::Snapshot { at, entries },
+                Err(Unavailable { why }) => Response::Unavailable(why),
             },
             request => {
                 let answer = self.lead(request, relayed).await;
@@ -204,8 +206,8 @@ impl Core {
     }
 
     /// What was done through this server is seen by what is read or watched here next.
-    async fn catch_up_with(&self, answer: &Answer) {
-        if let Answer::Committed(Committed::Done(at)) = answer {
+    async fn catch_up_with(&self, answer: &Response) {
+        if let Response::Committed(Committed::Done(at)) = answer {
             self.wait(self.timing.rpc, |mark| mark.revision >= *at).await;
         }
     }
@@ -219,8 +221,8 @@ impl Core {
     /// Brings this server's state up to everything acknowledged before the call.
     pub(crate) async fn catch_up(&self) -> Result<(), Unavailable> {
         let why = match self.lead(Request::ReadIndex, false).await {
-            Answer::ReadIndex(index) if self.reach(index, self.timing.offer).await => return Ok(()),
-            Answer::ReadIndex(_) => "this server is behind the others".to_owned(),
+            Response::ReadIndex(index) if self.reach(index, self.timing.offer).await => return Ok(()),
+            Response::ReadIndex(_) => "this server is behind the others".to_owned(),
             other => other.unexpected(),
         };
         Err(Unavailable { why })
@@ -259,21 +261,21 @@ impl Core {
     }
 }
 
-impl From<Reply> for Answer {
-    fn from(reply: Reply) -> Answer {
+impl From<Reply> for Response {
+    fn from(reply: Reply) -> Response {
         match reply {
-            Reply::Committed(committed) => Answer::Committed(committed),
-            Reply::Granted(lease) => Answer::Granted(lease),
-            Reply::Id(_) => Answer::Done,
+            Reply::Committed(committed) => Response::Committed(committed),
+            Reply::Granted(lease) => Response::Granted(lease),
+            Reply::Id(_) => Response::Done,
         }
     }
 }
 
-impl From<NoProof> for Answer {
-    fn from(none: NoProof) -> Answer {
+impl From<NoProof> for Response {
+    fn from(none: NoProof) -> Response {
         match none {
-            NoProof::NotLeader { leader } => Answer::NotLeader { leader },
-            NoProof::NoQuorum(why) => Answer::Unavailable(why),
+            NoProof::NotLeader { leader } => Response::NotLeader { leader },
+            NoProof::NoQuorum(why) => Response::Unavailable(why),
         }
     }
 }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     checksum,
     error::EngineError,
-    filesystem::{self, Drive, Hold},
+    filesystem::{self, Filesystem, Hold},
     log::disk::{self, Stamp},
 };
 
@@ -19,7 +19,7 @@ const IDENTITY: &str = "member.id";
 /// What makes a data directory itself: a random number in it, and where it lies. A copy of the
 /// directory has another inode, a second directory another number.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
-pub struct Home {
+pub struct DirectoryId {
     /// Drawn when the directory was first used.
     pub id: u128,
     /// The device that the directory is on.
@@ -42,15 +42,15 @@ pub(crate) struct Identity {
 #[derive(Debug)]
 pub(crate) struct DataDir {
     path: PathBuf,
-    drive: Arc<dyn Drive>,
+    filesystem: Arc<dyn Filesystem>,
     _hold: Box<dyn Hold>,
 }
 
 impl DataDir {
     /// Creates the directory if need be and takes its lock.
-    pub(crate) fn lock(path: &Path, drive: Arc<dyn Drive>) -> Result<DataDir, EngineError> {
-        match drive.take(path).map_err(|e| EngineError::io(path.display(), e))? {
-            Some(hold) => Ok(DataDir { path: path.to_owned(), drive, _hold: hold }),
+    pub(crate) fn lock(path: &Path, filesystem: Arc<dyn Filesystem>) -> Result<DataDir, EngineError> {
+        match filesystem.take(path).map_err(|e| EngineError::io(path.display(), e))? {
+            Some(hold) => Ok(DataDir { path: path.to_owned(), filesystem, _hold: hold }),
             None => Err(EngineError::InUse { dir: path.to_owned() }),
         }
     }
@@ -59,8 +59,8 @@ impl DataDir {
         &self.path
     }
 
-    pub(crate) fn drive(&self) -> Arc<dyn Drive> {
-        Arc::clone(&self.drive)
+    pub(crate) fn filesystem(&self) -> Arc<dyn Filesystem> {
+        Arc::clone(&self.filesystem)
     }
 
     pub(crate) fn log_path(&self) -> PathBuf {
@@ -74,7 +74,7 @@ impl DataDir {
     /// Who this directory says we are; `None` in a fresh one.
     pub(crate) fn identity(&self) -> Result<Option<Identity>, EngineError> {
         let path = self.identity_path();
-        match self.drive.open(&path).and_then(|file| filesystem::read_all(file.as_ref())) {
+        match self.filesystem.open(&path).and_then(|file| filesystem::read_all(file.as_ref())) {
             Ok(bytes) => checksum::unseal(IDENTITY.as_bytes(), &bytes)
                 .map(Some)
                 .map_err(|e| EngineError::damaged(path, e.to_string())),
@@ -85,7 +85,7 @@ impl DataDir {
 
     /// Makes the names in it durable.
     pub(crate) fn sync_names(&self) -> Result<(), EngineError> {
-        self.drive.sync_names(&self.path).map_err(|e| EngineError::io(self.path.display(), e))
+        self.filesystem.sync_names(&self.path).map_err(|e| EngineError::io(self.path.display(), e))
     }
 
     /// Writes down who we are. The log must already carry the same stamp: a directory that knows
@@ -94,18 +94,18 @@ impl DataDir {
         let path = self.identity_path();
         let tmp = path.with_extension("tmp");
         let write = || {
-            let file = self.drive.create(&tmp)?;
+            let file = self.filesystem.create(&tmp)?;
             file.write_at(&checksum::seal(IDENTITY.as_bytes(), identity), 0)?;
             file.sync()?;
-            self.drive.rename(&tmp, &path)?;
-            self.drive.sync_names(&self.path)
+            self.filesystem.rename(&tmp, &path)?;
+            self.filesystem.sync_names(&self.path)
         };
         write().map_err(|e| EngineError::io(path.display(), e))
     }
 
-    pub(crate) fn home(&self, id: u128) -> Result<Home, EngineError> {
-        let (device, inode) = self.drive.place(&self.path).map_err(|e| EngineError::io(self.path.display(), e))?;
-        Ok(Home { id, device, inode })
+    pub(crate) fn home(&self, id: u128) -> Result<DirectoryId, EngineError> {
+        let (device, inode) = self.filesystem.place(&self.path).map_err(|e| EngineError::io(self.path.display(), e))?;
+        Ok(DirectoryId { id, device, inode })
     }
 }
 

@@ -13,7 +13,7 @@ use tokio::sync::{Notify, mpsc};
 
 use crate::{
     frame::APP_FRAME_MAX,
-    handshake::{Channel, Cluster},
+    handshake::{Channel, SharedClusterId},
     oneway::{self, OneWay, Outbox},
     transport::{Stream, Transport},
 };
@@ -88,7 +88,7 @@ struct Queue {
     frames: Mutex<Frames>,
     news: Notify,
     capacity: usize,
-    cluster: Cluster,
+    cluster: SharedClusterId,
     opened: Box<dyn Fn() + Send + Sync>,
 }
 
@@ -117,7 +117,7 @@ impl AppSender {
             frames: Mutex::default(),
             news: Notify::new(),
             capacity: capacity.max(1),
-            cluster: Cluster::default(),
+            cluster: SharedClusterId::default(),
             opened: Box::new(opened),
         };
         AppSender(OneWay::connect(transport, addr.into(), queue))
@@ -157,7 +157,7 @@ impl Queue {
 impl Outbox for Queue {
     const CHANNEL: Channel = Channel::App;
 
-    fn cluster(&self) -> Cluster {
+    fn cluster(&self) -> SharedClusterId {
         Arc::clone(&self.cluster)
     }
 

@@ -15,7 +15,7 @@ const LOCK: &str = "lock";
 
 /// Keeps directories and the files in them, all but the log's (that is the
 /// [`LogBackend`](crate::LogBackend)'s). Calls block.
-pub trait Drive: Debug + Send + Sync + 'static {
+pub trait Filesystem: Debug + Send + Sync + 'static {
     /// Creates a directory if need be and takes it for this process, until what is given is dropped
     /// or the process ends. `None` when another process has it.
     fn take(&self, dir: &Path) -> io::Result<Option<Box<dyn Hold>>>;
@@ -27,10 +27,10 @@ pub trait Drive: Debug + Send + Sync + 'static {
     fn names(&self, dir: &Path) -> io::Result<Vec<String>>;
 
     /// Opens a file that is there.
-    fn open(&self, path: &Path) -> io::Result<Arc<dyn DriveFile>>;
+    fn open(&self, path: &Path) -> io::Result<Arc<dyn FileHandle>>;
 
     /// Opens an empty file; one that is there is emptied.
-    fn create(&self, path: &Path) -> io::Result<Arc<dyn DriveFile>>;
+    fn create(&self, path: &Path) -> io::Result<Arc<dyn FileHandle>>;
 
     /// Gives a file another name, in place of the file that has it now.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
@@ -47,7 +47,7 @@ pub trait Drive: Debug + Send + Sync + 'static {
 pub trait Hold: Debug + Send + Sync {}
 
 /// An open file.
-pub trait DriveFile: Debug + Send + Sync {
+pub trait FileHandle: Debug + Send + Sync {
     /// How many bytes it has.
     fn size(&self) -> io::Result<u64>;
 
@@ -62,7 +62,7 @@ pub trait DriveFile: Debug + Send + Sync {
 }
 
 /// All bytes of a file.
-pub(crate) fn read_all(file: &dyn DriveFile) -> io::Result<Vec<u8>> {
+pub(crate) fn read_all(file: &dyn FileHandle) -> io::Result<Vec<u8>> {
     let size = usize::try_from(file.size()?).map_err(io::Error::other)?;
     let mut bytes = vec![0; size];
     file.read_at(&mut bytes, 0)?;
@@ -112,7 +112,7 @@ fn create_dirs_with(dir: &Path, mode: u32) -> io::Result<()> {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct System;
 
-impl Drive for System {
+impl Filesystem for System {
     fn take(&self, dir: &Path) -> io::Result<Option<Box<dyn Hold>>> {
         create_dirs(dir)?;
         let lock = OpenOptions::new().write(true).create(true).truncate(false).open(dir.join(LOCK))?;
@@ -133,11 +133,11 @@ impl Drive for System {
         names.filter_map(Result::transpose).collect()
     }
 
-    fn open(&self, path: &Path) -> io::Result<Arc<dyn DriveFile>> {
+    fn open(&self, path: &Path) -> io::Result<Arc<dyn FileHandle>> {
         Ok(Arc::new(File::open(path)?))
     }
 
-    fn create(&self, path: &Path) -> io::Result<Arc<dyn DriveFile>> {
+    fn create(&self, path: &Path) -> io::Result<Arc<dyn FileHandle>> {
         Ok(Arc::new(OpenOptions::new().read(true).write(true).create(true).truncate(true).open(path)?))
     }
 
@@ -156,7 +156,7 @@ impl Drive for System {
 
 impl Hold for File {}
 
-impl DriveFile for File {
+impl FileHandle for File {
     fn size(&self) -> io::Result<u64> {
         Ok(self.metadata()?.len())
     }

@@ -12,12 +12,12 @@ use tenure_store::state::{Command, StoreState};
 use crate::{
     checksum::{seal, seal_payload, unseal},
     frame,
-    handshake::{Hello, Host, Welcome},
+    handshake::{Handshake, Host, Welcome},
     log::disk::{COMMITTED, PURGED, Stamp, VOTE, seal_entry, seal_meta},
     raft::{Entry, LogId, Proposal, Vote},
     rpc::{Body, Numbered},
     snapshot::{self, Content},
-    wire::{Answer, Ask, RaftAnswer, RaftAsk, Request, SnapshotAnswer, SnapshotAsk, WatchAnswer, WatchAsk},
+    wire::{Ask, RaftAnswer, RaftAsk, Request, Response, SnapshotAnswer, SnapshotAsk, WatchAnswer, WatchAsk},
 };
 
 /// All frames on a wire, up to its end or to what is wrong with it.
@@ -47,17 +47,17 @@ pub fn frame(bytes: &[u8]) -> io::Result<Vec<u8>> {
 /// # Errors
 /// It is no hello.
 pub fn objection(first: &[u8], cluster: u128, member: u64) -> io::Result<Option<String>> {
-    frame::decode::<Hello>(first).map(|hello| hello.objection(cluster, Host::Member(member)))
+    frame::decode::<Handshake>(first).map(|hello| hello.objection(cluster, Host::Member(member)))
 }
 
 /// A hello as it would be written here.
 pub fn hello_again(first: &[u8]) -> Option<Vec<u8>> {
-    frame::decode::<Hello>(first).ok().map(|hello| encoded(&hello))
+    frame::decode::<Handshake>(first).ok().map(|hello| encoded(&hello))
 }
 
 /// A hello for each kind of connection.
 pub fn hellos(cluster: Option<u128>, member: u64) -> Vec<Vec<u8>> {
-    Hello::all(cluster, member).iter().map(encoded).collect()
+    Handshake::all(cluster, member).iter().map(encoded).collect()
 }
 
 /// How many kinds of messages there are.
@@ -72,7 +72,7 @@ pub fn message(kind: usize, bytes: &[u8]) -> Option<[Vec<u8>; 2]> {
         2 => twice::<SnapshotAsk>(bytes),
         3 => twice::<SnapshotAnswer>(bytes),
         4 => twice::<Numbered<Ask>>(bytes),
-        5 => twice::<Numbered<Answer>>(bytes),
+        5 => twice::<Numbered<Response>>(bytes),
         6 => twice::<WatchAsk>(bytes),
         7 => twice::<WatchAnswer>(bytes),
         8 => twice::<Vec<tenure_store::Change>>(bytes),
@@ -83,14 +83,14 @@ pub fn message(kind: usize, bytes: &[u8]) -> Option<[Vec<u8>; 2]> {
 /// An answer of the store, cut into the messages that it travels in and put together again: both
 /// encoded.
 pub fn answer_in_pieces(bytes: &[u8]) -> Option<[Vec<u8>; 2]> {
-    let answer = postcard::from_bytes::<Answer>(bytes).ok()?;
+    let answer = postcard::from_bytes::<Response>(bytes).ok()?;
     let whole = encoded(&answer);
     if answer.is_piece() {
         return None;
     }
     let mut pieces = answer.split();
     let last = pieces.pop()?;
-    Some([whole, encoded(&Answer::join(pieces, last))])
+    Some([whole, encoded(&Response::join(pieces, last))])
 }
 
 /// Some message of each kind that is easily made.
@@ -121,8 +121,8 @@ pub fn messages() -> Vec<(usize, Vec<u8>)> {
         (4, ask(Request::Commit(txn))),
         (4, ask(Request::Read(vec!["flow/".into()]))),
         (4, ask(Request::Join { name: "n1".to_owned(), addr: "h:1".to_owned() })),
-        (5, answer(Answer::Snapshot { at, entries: vec![entry.clone(), entry.clone()] })),
-        (5, answer(Answer::NotLeader { leader: Some("h:1".to_owned()) })),
+        (5, answer(Response::Snapshot { at, entries: vec![entry.clone(), entry.clone()] })),
+        (5, answer(Response::NotLeader { leader: Some("h:1".to_owned()) })),
         (6, encoded(&WatchAsk { prefixes: vec!["inbox/n1/".into()], from: Some(at) })),
         (7, encoded::<WatchAnswer>(&Ok(()))),
         (8, encoded(&vec![tenure_store::Change::Put(entry), tenure_store::Change::Gone("a".into(), at)])),

@@ -14,7 +14,7 @@ use crate::{
     notifier, rpc,
     status::{EngineStatus, MemberStatus},
     transport::{Listener, Stream},
-    wire::{Answer, Ask, Request},
+    wire::{Ask, Request, Response},
 };
 
 const NO_PLACE: &str = "the servers of this cluster keep their store elsewhere; start this one with the same --store as \
@@ -109,25 +109,25 @@ impl Gate {
         }
     }
 
-    async fn answer(&self, request: Request) -> Answer {
-        let unavailable = |Unavailable { why }| Answer::Unavailable(why);
+    async fn answer(&self, request: Request) -> Response {
+        let unavailable = |Unavailable { why }| Response::Unavailable(why);
         let store = &self.store;
         match request {
             Request::Read(prefixes) => {
                 let read = store.read(prefixes).await;
-                read.map_or_else(unavailable, |snapshot| Answer::Snapshot {
+                read.map_or_else(unavailable, |snapshot| Response::Snapshot {
                     at: snapshot.at,
                     entries: snapshot.entries,
                 })
             }
-            Request::Commit(txn) => Answer::Committed(store.commit(txn).await),
-            Request::Grant(ttl) => store.grant(ttl).await.map_or_else(unavailable, Answer::Granted),
-            Request::KeepAlive(lease) => store.keep_alive(lease).await.map_or_else(unavailable, Answer::Renewed),
-            Request::Revoke(lease) => Answer::Committed(store.revoke(lease).await),
-            Request::Status => Answer::Status(Box::new(self.status())),
-            Request::Join { .. } => Answer::Refused(NO_PLACE.to_owned()),
+            Request::Commit(txn) => Response::Committed(store.commit(txn).await),
+            Request::Grant(ttl) => store.grant(ttl).await.map_or_else(unavailable, Response::Granted),
+            Request::KeepAlive(lease) => store.keep_alive(lease).await.map_or_else(unavailable, Response::Renewed),
+            Request::Revoke(lease) => Response::Committed(store.revoke(lease).await),
+            Request::Status => Response::Status(Box::new(self.status())),
+            Request::Join { .. } => Response::Refused(NO_PLACE.to_owned()),
             Request::Move { .. } | Request::Remove { .. } | Request::ReadIndex => {
-                Answer::Refused(NO_MEMBERS.to_owned())
+                Response::Refused(NO_MEMBERS.to_owned())
             }
         }
     }

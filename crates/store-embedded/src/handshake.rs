@@ -64,10 +64,10 @@ impl Channel {
 
 /// The cluster that one belongs to: known from the start, or learnt from the first server that
 /// answers, and from then on nobody else is listened to.
-pub(crate) type Cluster = Arc<OnceLock<u128>>;
+pub(crate) type SharedClusterId = Arc<OnceLock<u128>>;
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Hello {
+pub(crate) struct Handshake {
     magic: [u8; 4],
     protocol: u16,
     /// The cluster that the caller belongs to; a newcomer knows none yet.
@@ -105,7 +105,12 @@ impl Dialer {
     }
 
     /// Connects and introduces us.
-    pub(crate) async fn dial(&self, addr: &str, cluster: &Cluster, channel: Channel) -> io::Result<Box<dyn Stream>> {
+    pub(crate) async fn dial(
+        &self,
+        addr: &str,
+        cluster: &SharedClusterId,
+        channel: Channel,
+    ) -> io::Result<Box<dyn Stream>> {
         let introduced = self.introduce(addr, cluster.get().copied(), channel);
         let (stream, theirs) = match tokio::time::timeout(self.deadline, introduced).await {
             Ok(Ok(dialled)) => dialled,
@@ -138,7 +143,7 @@ impl Dialer {
         channel: Channel,
     ) -> io::Result<(Box<dyn Stream>, u128)> {
         let mut stream = self.transport.connect(addr, channel.purpose()).await?;
-        frame::send(&mut stream, &Hello { magic: MAGIC, protocol: PROTOCOL, cluster, channel }).await?;
+        frame::send(&mut stream, &Handshake { magic: MAGIC, protocol: PROTOCOL, cluster, channel }).await?;
         let welcome: Welcome = frame::receive(&mut stream, HELLO_MAX).await?;
         match welcome.refused {
             None => Ok((stream, welcome.cluster)),
@@ -154,7 +159,7 @@ impl Dialer {
 
 /// Reads a caller's hello and answers it. An error means that the connection is of no use.
 pub(crate) async fn welcome(stream: &mut Box<dyn Stream>, cluster: u128, host: Host) -> io::Result<Channel> {
-    let hello: Hello = frame::receive(stream, HELLO_MAX).await?;
+    let hello: Handshake = frame::receive(stream, HELLO_MAX).await?;
     let refused = hello.objection(cluster, host);
     frame::send(stream, &Welcome { cluster, refused: refused.clone() }).await?;
     match refused {
@@ -168,14 +173,14 @@ impl Welcome {
     pub(crate) const NO_CLUSTER: u128 = 0;
 }
 
-impl Hello {
+impl Handshake {
     /// Of somebody who looks for a cluster.
-    pub(crate) fn of_newcomer() -> Hello {
-        Hello { magic: MAGIC, protocol: PROTOCOL, cluster: None, channel: Channel::Store }
+    pub(crate) fn of_newcomer() -> Handshake {
+        Handshake { magic: MAGIC, protocol: PROTOCOL, cluster: None, channel: Channel::Store }
     }
 
     /// One for each kind of connection.
-    pub(crate) fn all(cluster: Option<u128>, to: u64) -> Vec<Hello> {
+    pub(crate) fn all(cluster: Option<u128>, to: u64) -> Vec<Handshake> {
         let channels = [
             Channel::Raft { to },
             Channel::Snapshot { to },
@@ -184,7 +189,7 @@ impl Hello {
             Channel::App,
             Channel::More,
         ];
-        channels.map(|channel| Hello { magic: MAGIC, protocol: PROTOCOL, cluster, channel }).into()
+        channels.map(|channel| Handshake { magic: MAGIC, protocol: PROTOCOL, cluster, channel }).into()
     }
 
     pub(crate) fn objection(&self, cluster: u128, host: Host) -> Option<String> {
@@ -216,8 +221,8 @@ impl Hello {
 mod tests {
     use super::*;
 
-    fn hello(cluster: Option<u128>, channel: Channel) -> Hello {
-        Hello { magic: MAGIC, protocol: PROTOCOL, cluster, channel }
+    fn hello(cluster: Option<u128>, channel: Channel) -> Handshake {
+        Handshake { magic: MAGIC, protocol: PROTOCOL, cluster, channel }
     }
 
     #[test]

@@ -20,10 +20,10 @@ const ENDS_PER_SCAN: usize = 16;
 
 /// The deadlines of one leader.
 #[derive(Debug, Default)]
-pub(crate) struct Lessor(Mutex<Book>);
+pub(crate) struct Lessor(Mutex<LeaseTable>);
 
 #[derive(Debug, Default)]
-struct Book {
+struct LeaseTable {
     leadership: Option<Leadership>,
     deadlines: BTreeMap<LeaseId, Instant>,
     /// Their end has been proposed: renewing them now would be a lie.
@@ -41,7 +41,7 @@ pub(crate) enum NotRenewed {
 }
 
 impl Lessor {
-    fn book(&self) -> MutexGuard<'_, Book> {
+    fn book(&self) -> MutexGuard<'_, LeaseTable> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -49,7 +49,7 @@ impl Lessor {
     pub(crate) fn rest(&self) {
         let mut book = self.book();
         if book.leadership.is_some() {
-            *book = Book::default();
+            *book = LeaseTable::default();
         }
     }
 
@@ -112,7 +112,7 @@ impl Lessor {
     }
 }
 
-impl Book {
+impl LeaseTable {
     /// A new leadership knows nothing of the old one's measurements: everybody has full time. An
     /// older one than the book's is over, and changes nothing (false).
     fn lead(&mut self, leadership: Leadership, state: &StoreState, now: Instant) -> bool {
@@ -121,7 +121,7 @@ impl Book {
             Some(current) if current.term >= leadership.term => return false,
             Some(_) | None => {}
         }
-        *self = Book { leadership: Some(leadership), scanned: Some(now), ..Book::default() };
+        *self = LeaseTable { leadership: Some(leadership), scanned: Some(now), ..LeaseTable::default() };
         self.follow(state, now);
         true
     }

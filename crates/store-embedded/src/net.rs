@@ -18,7 +18,7 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use crate::{
     frame::{self, HELLO_MAX},
-    handshake::{Channel, Cluster, Dialer},
+    handshake::{Channel, Dialer, SharedClusterId},
     log::WriterMode,
     raft::{Member, Raft, Types, Vote},
     rpc::{NoAnswer, Rpc, SIGN_OF_LIFE},
@@ -40,7 +40,7 @@ const INSTALL: Duration = Duration::from_secs(30);
 #[derive(Clone)]
 pub(crate) struct Peers {
     pub(crate) dialer: Dialer,
-    pub(crate) cluster: Cluster,
+    pub(crate) cluster: SharedClusterId,
     pub(crate) shared: Arc<Shared>,
     pub(crate) timing: RaftTiming,
     /// Who reads the files that are sent.

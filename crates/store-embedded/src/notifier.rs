@@ -10,7 +10,7 @@ use std::{
 use tokio::sync::Notify;
 
 use crate::{
-    handshake::{Channel, Cluster},
+    handshake::{Channel, SharedClusterId},
     oneway::{self, OneWay, Outbox},
     transport::{Stream, Transport},
 };
@@ -62,8 +62,8 @@ impl Outbox for More {
     const CHANNEL: Channel = Channel::More;
 
     /// Any: the cluster may begin anew, and a stranger is not harmed.
-    fn cluster(&self) -> Cluster {
-        Cluster::default()
+    fn cluster(&self) -> SharedClusterId {
+        SharedClusterId::default()
     }
 
     async fn next(&self) -> Vec<u8> {

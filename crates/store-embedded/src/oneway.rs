@@ -9,7 +9,7 @@ use tokio::{
 
 use crate::{
     frame,
-    handshake::{Channel, Cluster, Dialer},
+    handshake::{Channel, Dialer, SharedClusterId},
     transport::{Stream, Transport},
 };
 
@@ -26,7 +26,7 @@ pub(crate) trait Outbox: Send + Sync + 'static {
     const CHANNEL: Channel;
 
     /// The cluster that the server has to belong to.
-    fn cluster(&self) -> Cluster;
+    fn cluster(&self) -> SharedClusterId;
 
     /// The next frame, as soon as there is one. Dropping the future loses none.
     fn next(&self) -> impl Future<Output = Vec<u8>> + Send;

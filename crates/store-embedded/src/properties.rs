@@ -12,12 +12,12 @@ use tenure_store::{
 use crate::{
     checksum::unseal,
     frame,
-    handshake::{Hello, Welcome},
+    handshake::{Handshake, Welcome},
     log::disk::{COMMITTED, VOTE, seal_entry, seal_meta},
     raft::{Entry, LogId, Proposal, Vote},
     rpc::{Body, Numbered},
     snapshot::{self, Content},
-    wire::{Answer, Ask, RaftAsk, Request, SnapshotAsk, WatchAsk},
+    wire::{Ask, RaftAsk, Request, Response, SnapshotAsk, WatchAsk},
 };
 
 fn a_key() -> impl Strategy<Value = Key> {
@@ -187,10 +187,10 @@ proptest! {
         for frame in frames(&wire, max).into_iter().flatten() {
             prop_assert!(frame.len() <= max);
             // Whatever it is taken for, it is that or an error.
-            drop(frame::decode::<Hello>(&frame));
+            drop(frame::decode::<Handshake>(&frame));
             drop(frame::decode::<Welcome>(&frame));
             drop(frame::decode::<Numbered<Ask>>(&frame));
-            drop(frame::decode::<Numbered<Answer>>(&frame));
+            drop(frame::decode::<Numbered<Response>>(&frame));
             drop(frame::decode::<Numbered<RaftAsk>>(&frame));
             drop(frame::decode::<SnapshotAsk>(&frame));
             drop(frame::decode::<WatchAsk>(&frame));
@@ -221,11 +221,11 @@ proptest! {
     #[test]
     fn a_long_answer_is_the_same_in_pieces(records in vec(a_record(), 0..9), repeats in 1..1000usize) {
         let entries: Vec<Record> = records.iter().cloned().cycle().take(records.len() * repeats).collect();
-        let whole = Answer::Snapshot { at: Revision(7), entries: entries.clone() };
+        let whole = Response::Snapshot { at: Revision(7), entries: entries.clone() };
         let mut pieces = whole.split();
         let last = pieces.pop().unwrap();
         prop_assert!(pieces.iter().all(Body::is_piece) && !last.is_piece());
-        let Answer::Snapshot { at, entries: joined } = Answer::join(pieces, last) else { panic!("no snapshot") };
+        let Response::Snapshot { at, entries: joined } = Response::join(pieces, last) else { panic!("no snapshot") };
         prop_assert_eq!((at, joined), (Revision(7), entries));
     }
 }

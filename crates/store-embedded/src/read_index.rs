@@ -14,10 +14,10 @@ const WAITING: usize = 4096;
 
 /// Where to ask for a proof.
 #[derive(Clone, Debug)]
-pub(crate) struct Proofs(mpsc::Sender<oneshot::Sender<Proof>>);
+pub(crate) struct ReadIndexQueue(mpsc::Sender<oneshot::Sender<ReadIndex>>);
 
 /// The log id up to which a reader must have applied. Its leadership is the one that was proved.
-pub(crate) type Proof = Result<LogId, NoProof>;
+pub(crate) type ReadIndex = Result<LogId, NoProof>;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum NoProof {
@@ -27,16 +27,16 @@ pub(crate) enum NoProof {
     NoQuorum(String),
 }
 
-impl Proofs {
+impl ReadIndexQueue {
     /// Starts to give proofs until the last asker is gone.
-    pub(crate) fn start(raft: Raft, deadline: Duration) -> Proofs {
+    pub(crate) fn start(raft: Raft, deadline: Duration) -> ReadIndexQueue {
         let (ask, waiting) = mpsc::channel(WAITING);
         tokio::spawn(prove(raft, waiting, deadline));
-        Proofs(ask)
+        ReadIndexQueue(ask)
     }
 
     /// A proof of leadership at some time after this call.
-    pub(crate) async fn obtain(&self) -> Proof {
+    pub(crate) async fn obtain(&self) -> ReadIndex {
         let (tell, proof) = oneshot::channel();
         let ended = || NoProof::NoQuorum("the server is stopping".to_owned());
         self.0.send(tell).await.map_err(|_| ended())?;
@@ -44,7 +44,7 @@ impl Proofs {
     }
 }
 
-async fn prove(raft: Raft, mut waiting: mpsc::Receiver<oneshot::Sender<Proof>>, deadline: Duration) {
+async fn prove(raft: Raft, mut waiting: mpsc::Receiver<oneshot::Sender<ReadIndex>>, deadline: Duration) {
     while let Some(first) = waiting.recv().await {
         // A read that asks from here on waits for the next round: this one may have begun before.
         let mut askers = vec![first];
@@ -58,7 +58,7 @@ async fn prove(raft: Raft, mut waiting: mpsc::Receiver<oneshot::Sender<Proof>>, 
     }
 }
 
-async fn one(raft: &Raft, deadline: Duration) -> Proof {
+async fn one(raft: &Raft, deadline: Duration) -> ReadIndex {
     match tokio::time::timeout(deadline, raft.get_read_linearizer(ReadPolicy::ReadIndex)).await {
         Ok(Ok(linearizer)) => Ok(*linearizer.read_log_id().log_id()),
         Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(to)))) => {

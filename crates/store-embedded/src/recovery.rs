@@ -23,14 +23,14 @@ use crate::{
     config::EngineConfig,
     data_dir::{DataDir, Identity, random_id},
     error::EngineError,
-    handshake::{Channel, Cluster, Dialer},
+    handshake::{Channel, Dialer, SharedClusterId},
     log::disk::{Disk, Loaded, Stamp},
     raft::{LogId, Member, Vote},
     rpc::Rpc,
     snapshot::{Content, Snapshots},
     state_machine::Applied,
     timing::RaftTiming,
-    wire::{Answer, Ask, Request},
+    wire::{Ask, Request, Response},
 };
 
 /// What a new cluster that goes on from an old one's data has to know.
@@ -65,7 +65,7 @@ pub(crate) async fn recover(
         warn!("this server votes alone already: no new cluster is needed");
         return Ok(None);
     }
-    let lines = lines(config, Cluster::default());
+    let lines = lines(config, SharedClusterId::default());
     for (_, other) in applied.membership.nodes().filter(|(id, _)| **id != identity.member) {
         if let Some(error) = stranger(config, &other.addr).await {
             let why = format!("{other} is there, and this server cannot ask it whether the cluster is alive: {error}");
@@ -126,14 +126,14 @@ fn begun_anew(mut state: StoreState, recovery: &ForcedRecovery) -> Result<StoreS
 /// Why the peer does not talk to this server, for a reason that a person can mend.
 async fn stranger(config: &EngineConfig, addr: &str) -> Option<io::Error> {
     let dialer = Dialer::new(Arc::clone(&config.transport), config.timing.connect);
-    let dialled = dialer.dial(addr, &Cluster::default(), Channel::Store).await;
+    let dialled = dialer.dial(addr, &SharedClusterId::default(), Channel::Store).await;
     dialled.err().filter(|error| error.kind() == io::ErrorKind::PermissionDenied)
 }
 
-async fn has_quorum(line: &Rpc<Ask, Answer>, timing: &RaftTiming) -> bool {
+async fn has_quorum(line: &Rpc<Ask, Response>, timing: &RaftTiming) -> bool {
     let asked = line.call(Ask { relayed: false, request: Request::Status }, timing.rpc);
     let answer = tokio::time::timeout(timing.connect + timing.rpc, asked).await;
-    matches!(answer, Ok(Ok(Answer::Status(status))) if status.has_quorum)
+    matches!(answer, Ok(Ok(Response::Status(status))) if status.has_quorum)
 }
 
 #[cfg(test)]

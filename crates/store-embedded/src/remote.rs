@@ -13,12 +13,12 @@ use tokio::{io::AsyncRead, sync::mpsc, time::Instant};
 use crate::{
     feed::SIGN_OF_LIFE,
     frame::{self, FRAME_MAX},
-    handshake::{Channel, Cluster, Dialer},
+    handshake::{Channel, Dialer, SharedClusterId},
     rpc::{NoAnswer, Rpcs},
     status::{EngineStatus, MemberStatus},
     timing::RaftTiming,
     transport::{Stream, TcpTransport, Transport},
-    wire::{Answer, Ask, Request, WatchAnswer, WatchAsk},
+    wire::{Ask, Request, Response, WatchAnswer, WatchAsk},
 };
 
 mod servers;
@@ -42,8 +42,8 @@ pub struct Remote(Arc<Inner>);
 
 struct Inner {
     dialer: Dialer,
-    cluster: Cluster,
-    lines: Rpcs<Ask, Answer>,
+    cluster: SharedClusterId,
+    lines: Rpcs<Ask, Response>,
     timing: RaftTiming,
     servers: Mutex<Servers>,
 }
@@ -58,7 +58,7 @@ impl Remote {
     /// The same over another transport, with other timings.
     pub fn connect_by(transport: Arc<dyn Transport>, addrs: Vec<String>, timing: RaftTiming) -> Remote {
         let dialer = Dialer::new(transport, timing.connect);
-        let cluster = Cluster::default();
+        let cluster = SharedClusterId::default();
         let lines = Rpcs::new(dialer.clone(), cluster.clone(), Channel::Store, timing.rpc);
         let servers = Mutex::new(Servers::new(addrs));
         let inner = Arc::new(Inner { dialer, cluster, lines, timing, servers });
@@ -95,7 +95,7 @@ impl Remote {
     /// No server answered.
     pub async fn status(&self) -> Result<EngineStatus, Unavailable> {
         match self.0.ask(Request::Status).await {
-            Answer::Status(status) => {
+            Response::Status(status) => {
                 self.0.learn(&status);
                 Ok(*status)
             }
@@ -109,7 +109,7 @@ impl Remote {
     /// It was not done, or (the text says so) perhaps not.
     pub async fn remove_member(&self, member: u64) -> Result<(), Unavailable> {
         match self.0.ask(Request::Remove { member }).await {
-            Answer::Done => Ok(()),
+            Response::Done => Ok(()),
             other => Err(Unavailable { why: other.unexpected() }),
         }
     }
@@ -118,7 +118,7 @@ impl Remote {
 /// Asks for the list of servers now and then, as long as there is a client.
 async fn keep_up(inner: Weak<Inner>) {
     while let Some(inner) = inner.upgrade() {
-        if let Answer::Status(status) = inner.ask(Request::Status).await {
+        if let Response::Status(status) = inner.ask(Request::Status).await {
             inner.learn(&status);
         }
         drop(inner);
@@ -153,7 +153,7 @@ impl Inner {
 
     /// Asks one server after the other, as long as nothing can have happened (or it does not
     /// matter how often it happens).
-    async fn ask(&self, request: Request) -> Answer {
+    async fn ask(&self, request: Request) -> Response {
         let until = Instant::now() + self.timing.offer;
         let patience = match request.is_repeatable() {
             true => self.timing.rpc,
@@ -167,18 +167,18 @@ impl Inner {
                     Err(reason) => why = format!("{addr}: {reason}"),
                 }
                 if Instant::now() >= until {
-                    return Answer::Unavailable(why);
+                    return Response::Unavailable(why);
                 }
             }
             tokio::time::sleep(AGAIN).await;
             if Instant::now() >= until {
-                return Answer::Unavailable(why);
+                return Response::Unavailable(why);
             }
         }
     }
 
     /// An error means that the next server may be asked.
-    async fn attempt(&self, addr: &str, request: Request, patience: Duration) -> Result<Answer, String> {
+    async fn attempt(&self, addr: &str, request: Request, patience: Duration) -> Result<Response, String> {
         let repeatable = request.is_repeatable();
         let mut patient = Patient { inner: self, addr, since: Some(Instant::now()) };
         let answered = self.lines.to(addr).call(Ask { relayed: false, request }, patience).await;
@@ -187,14 +187,14 @@ impl Inner {
             self.servers().hear();
         }
         let reason = match answered {
-            Ok(Answer::Unavailable(why)) => why,
-            Ok(Answer::NotLeader { .. }) => "it does not know who leads".to_owned(),
+            Ok(Response::Unavailable(why)) => why,
+            Ok(Response::NotLeader { .. }) => "it does not know who leads".to_owned(),
             Ok(answer) => return Ok(answer),
             Err(NoAnswer::NotSent(why)) => why,
             Err(NoAnswer::Lost(why)) if repeatable => why,
             Err(NoAnswer::Lost(why)) => {
                 self.demote(addr);
-                return Ok(Answer::Unknown(format!("{addr}: {why}")));
+                return Ok(Response::Unknown(format!("{addr}: {why}")));
             }
         };
         self.demote(addr);
@@ -272,7 +272,7 @@ impl Store for Remote {
     fn read(&self, prefixes: Vec<Key>) -> BoxFuture<'_, Result<Snapshot, Unavailable>> {
         Box::pin(async move {
             match self.0.ask(Request::Read(prefixes)).await {
-                Answer::Snapshot { at, entries } => Ok(Snapshot { at, entries }),
+                Response::Snapshot { at, entries } => Ok(Snapshot { at, entries }),
                 other => Err(Unavailable { why: other.unexpected() }),
             }
         })

@@ -26,7 +26,7 @@ use tokio::{
 
 use crate::{
     frame::{self, FRAME_MAX},
-    handshake::{Channel, Cluster, Dialer},
+    handshake::{Channel, Dialer, SharedClusterId},
     transport::Stream,
 };
 
@@ -82,7 +82,7 @@ impl<Q, A> Clone for Rpc<Q, A> {
 struct Inner<Q, A> {
     dialer: Dialer,
     addr: Box<dyn Fn() -> String + Send + Sync>,
-    cluster: Cluster,
+    cluster: SharedClusterId,
     channel: Channel,
     /// With an answer due, silence for so long means that the connection is dead.
     silence: Duration,
@@ -114,7 +114,7 @@ where
     pub(crate) fn new(
         dialer: Dialer,
         addr: impl Fn() -> String + Send + Sync + 'static,
-        cluster: Cluster,
+        cluster: SharedClusterId,
         channel: Channel,
         silence: Duration,
     ) -> Rpc<Q, A> {
@@ -420,7 +420,7 @@ async fn send_answers<A: Serialize>(
 /// Lines to many addresses, made on first use.
 pub(crate) struct Rpcs<Q, A> {
     dialer: Dialer,
-    cluster: Cluster,
+    cluster: SharedClusterId,
     channel: Channel,
     silence: Duration,
     by_addr: Mutex<HashMap<String, Rpc<Q, A>>>,
@@ -431,7 +431,7 @@ where
     Q: Serialize + Send + 'static,
     A: DeserializeOwned + Body + Send + 'static,
 {
-    pub(crate) fn new(dialer: Dialer, cluster: Cluster, channel: Channel, silence: Duration) -> Rpcs<Q, A> {
+    pub(crate) fn new(dialer: Dialer, cluster: SharedClusterId, channel: Channel, silence: Duration) -> Rpcs<Q, A> {
         Rpcs { dialer, cluster, channel, silence, by_addr: Mutex::default() }
     }
 

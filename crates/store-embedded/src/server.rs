@@ -9,14 +9,14 @@ use tenure_store::{
 
 use crate::{
     core::Core,
-    wire::{Answer, Ask, Request},
+    wire::{Ask, Request, Response},
 };
 
 /// A handle to the store, in the server's own process.
 pub(crate) struct Server(pub(crate) Arc<Core>);
 
 impl Server {
-    async fn ask(&self, request: Request) -> Answer {
+    async fn ask(&self, request: Request) -> Response {
         self.0.answer(Ask { relayed: false, request }).await
     }
 }

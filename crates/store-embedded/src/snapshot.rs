@@ -21,7 +21,7 @@ use tenure_store::state::StoreState;
 use crate::{
     data_dir::DataDir,
     error::EngineError,
-    filesystem::{self, Drive, DriveFile},
+    filesystem::{self, FileHandle, Filesystem},
     log::WriterMode,
     raft::{LogId, Membership, SnapshotMeta},
 };
@@ -49,7 +49,7 @@ struct Header {
 #[derive(Clone, Debug)]
 pub(crate) struct SnapshotFile {
     pub(crate) path: PathBuf,
-    pub(crate) file: Arc<dyn DriveFile>,
+    pub(crate) file: Arc<dyn FileHandle>,
     pub(crate) len: u64,
 }
 
@@ -65,7 +65,7 @@ pub(crate) struct Content {
 #[derive(Debug)]
 pub(crate) struct Snapshots {
     dir: PathBuf,
-    drive: Arc<dyn Drive>,
+    filesystem: Arc<dyn Filesystem>,
     mode: WriterMode,
     incoming: AtomicU64,
     /// Held while files are written; true when the server has stopped and the directory is no
@@ -74,8 +74,8 @@ pub(crate) struct Snapshots {
 }
 
 impl SnapshotFile {
-    fn open(drive: &dyn Drive, path: &Path) -> io::Result<SnapshotFile> {
-        let file = drive.open(path)?;
+    fn open(filesystem: &dyn Filesystem, path: &Path) -> io::Result<SnapshotFile> {
+        let file = filesystem.open(path)?;
         Ok(SnapshotFile { path: path.to_owned(), len: file.size()?, file })
     }
 }
@@ -89,10 +89,10 @@ impl Content {
 impl Snapshots {
     /// Takes over the directory: what was left half-written goes.
     pub(crate) fn open(dir: &DataDir, mode: WriterMode) -> Result<Snapshots, EngineError> {
-        let (dir, drive) = (dir.path().to_owned(), dir.drive());
-        let snapshots = Snapshots { dir, drive, mode, incoming: AtomicU64::new(0), closed: Mutex::new(false) };
+        let (dir, filesystem) = (dir.path().to_owned(), dir.filesystem());
+        let snapshots = Snapshots { dir, filesystem, mode, incoming: AtomicU64::new(0), closed: Mutex::new(false) };
         for path in snapshots.files(|name| name.starts_with("snapshot-") && name.ends_with(".tmp"))? {
-            snapshots.drive.remove(&path).map_err(|e| EngineError::io(path.display(), e))?;
+            snapshots.filesystem.remove(&path).map_err(|e| EngineError::io(path.display(), e))?;
         }
         Ok(snapshots)
     }
@@ -105,7 +105,7 @@ impl Snapshots {
     /// The newest snapshot, checked. A damaged one is refused, not passed over.
     pub(crate) fn newest(&self) -> Result<Option<(SnapshotFile, Content)>, EngineError> {
         let Some(path) = self.complete()?.pop() else { return Ok(None) };
-        let file = SnapshotFile::open(&*self.drive, &path).map_err(|e| EngineError::io(path.display(), e))?;
+        let file = SnapshotFile::open(&*self.filesystem, &path).map_err(|e| EngineError::io(path.display(), e))?;
         let content = load(&*file.file).map_err(|what| EngineError::damaged(&path, what))?;
         Ok(Some((file, content)))
     }
@@ -113,7 +113,7 @@ impl Snapshots {
     /// Who the members were at the newest snapshot, without reading its state.
     pub(crate) fn newest_membership(&self) -> Result<Option<Membership>, EngineError> {
         let Some(path) = self.complete()?.pop() else { return Ok(None) };
-        let file = SnapshotFile::open(&*self.drive, &path).map_err(|e| EngineError::io(path.display(), e))?;
+        let file = SnapshotFile::open(&*self.filesystem, &path).map_err(|e| EngineError::io(path.display(), e))?;
         let mut start = vec![0; file.len.min(START_MAX) as usize];
         file.file.read_at(&mut start, 0).map_err(|e| EngineError::io(path.display(), e))?;
         let header = header(&mut &start[..]).map_err(|what| EngineError::damaged(&path, what))?;
@@ -139,7 +139,7 @@ impl Snapshots {
 
     fn write_as(&self, tmp: &Path, content: &Content) -> io::Result<SnapshotFile> {
         let [head, body] = encode(content)?;
-        let file = self.drive.create(tmp)?;
+        let file = self.filesystem.create(tmp)?;
         file.write_at(&head, 0)?;
         file.write_at(&body, head.len() as u64)?;
         file.sync()?;
@@ -151,7 +151,7 @@ impl Snapshots {
     pub(crate) fn receive(&self) -> io::Result<SnapshotFile> {
         let _ours = self.ours()?;
         let path = self.tmp();
-        let file = self.drive.create(&path)?;
+        let file = self.filesystem.create(&path)?;
         Ok(SnapshotFile { path, file, len: 0 })
     }
 
@@ -181,8 +181,8 @@ impl Snapshots {
     fn name(&self, tmp: &Path, last: LogId) -> io::Result<PathBuf> {
         // Fixed width, so that the order of names is the order of snapshots.
         let path = self.dir.join(format!("snapshot-{:020}-{:020}", last.leader_id.term, last.index));
-        self.drive.rename(tmp, &path)?;
-        self.drive.sync_names(&self.dir)?;
+        self.filesystem.rename(tmp, &path)?;
+        self.filesystem.sync_names(&self.dir)?;
         self.retire();
         Ok(path)
     }
@@ -201,9 +201,9 @@ impl Snapshots {
     /// Removes all of them, durably.
     pub(crate) fn clear(&self) -> Result<(), EngineError> {
         for path in self.complete()? {
-            self.drive.remove(&path).map_err(|e| EngineError::io(path.display(), e))?;
+            self.filesystem.remove(&path).map_err(|e| EngineError::io(path.display(), e))?;
         }
-        self.drive.sync_names(&self.dir).map_err(|e| EngineError::io(self.dir.display(), e))
+        self.filesystem.sync_names(&self.dir).map_err(|e| EngineError::io(self.dir.display(), e))
     }
 
     fn complete(&self) -> Result<Vec<PathBuf>, EngineError> {
@@ -211,7 +211,7 @@ impl Snapshots {
     }
 
     fn files(&self, wanted: impl Fn(&str) -> bool) -> Result<Vec<PathBuf>, EngineError> {
-        let names = self.drive.names(&self.dir).map_err(|e| EngineError::io(self.dir.display(), e))?;
+        let names = self.filesystem.names(&self.dir).map_err(|e| EngineError::io(self.dir.display(), e))?;
         let mut found: Vec<PathBuf> =
             names.iter().filter(|name| wanted(name)).map(|name| self.dir.join(name)).collect();
         found.sort();
@@ -225,7 +225,7 @@ impl Snapshots {
     /// Removes what was written or received in part. The name may be gone already; the next start
     /// sweeps anyway.
     pub(crate) fn discard(&self, path: &Path) {
-        if let Err(e) = self.drive.remove(path) {
+        if let Err(e) = self.filesystem.remove(path) {
             tracing::debug!("{}: {e}", path.display());
         }
     }
@@ -246,7 +246,7 @@ pub(crate) fn encode(content: &Content) -> io::Result<[Vec<u8>; 2]> {
     Ok([[&start[..], &header, &crc32c::crc32c(&header).to_le_bytes()].concat(), body])
 }
 
-fn load(file: &dyn DriveFile) -> Result<Content, String> {
+fn load(file: &dyn FileHandle) -> Result<Content, String> {
     decode(&filesystem::read_all(file).map_err(|e| e.to_string())?)
 }
 

@@ -15,9 +15,9 @@ use crate::{
     core::{Core, Proposed},
     fatal::FatalHook,
     raft::{Leadership, Proposal},
-    reentry,
+    rejoin,
     status::EngineStatus,
-    wire::{Answer, Ask, Request},
+    wire::{Ask, Request, Response},
 };
 
 /// When a snapshot is due by size, and how much log may stay behind it.
@@ -114,7 +114,7 @@ async fn look_after_members(core: Arc<Core>) {
 async fn listen_to_the_leader(core: &Core) {
     let Some(addr) = core.leader_addr().filter(|addr| *addr != core.addr) else { return };
     let ask = Ask { relayed: true, request: Request::Status };
-    if let Ok(Answer::Status(status)) = core.lines.to(&addr).call(ask, core.timing.rpc).await {
+    if let Ok(Response::Status(status)) = core.lines.to(&addr).call(ask, core.timing.rpc).await {
         *core.heard.lock().unwrap_or_else(PoisonError::into_inner) = Some((Instant::now(), *status));
     }
 }
@@ -185,7 +185,7 @@ impl Core {
     pub(crate) async fn was_removed(&self) -> bool {
         // Who has never heard from a leader knows only whom it was told of.
         let others: BTreeSet<String> = self.addresses_of_others().into_iter().chain(self.hints.clone()).collect();
-        reentry::was_removed(&self.lines, self.me, others.iter().filter(|addr| **addr != self.addr), &self.timing).await
+        rejoin::was_removed(&self.lines, self.me, others.iter().filter(|addr| **addr != self.addr), &self.timing).await
     }
 }
 
@@ -210,7 +210,7 @@ impl Core {
     /// The leader may not reach us where we are now, so we may not know it, and any member may. Nobody is
     /// asked to wait for a leader: it may be this server before long.
     async fn announce(&self, request: Request) {
-        if let Answer::Done = self.here(request.clone()).await {
+        if let Response::Done = self.here(request.clone()).await {
             return;
         }
         let tell = |addr: String| {
@@ -222,8 +222,8 @@ impl Core {
         let mut answers: FuturesUnordered<_> = told.iter().cloned().map(tell).collect();
         while let Some(answer) = answers.next().await {
             match answer {
-                Ok(Answer::Done) => return,
-                Ok(Answer::NotLeader { leader: Some(addr) }) if told.insert(addr.clone()) => answers.push(tell(addr)),
+                Ok(Response::Done) => return,
+                Ok(Response::NotLeader { leader: Some(addr) }) if told.insert(addr.clone()) => answers.push(tell(addr)),
                 _ => {}
             }
         }

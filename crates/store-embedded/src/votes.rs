@@ -13,7 +13,7 @@ const VOTERS_LEFT: usize = 3;
 
 /// A server as the leader sees it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Seat {
+pub(crate) struct MemberView {
     pub(crate) id: u64,
     pub(crate) voter: bool,
     /// The leader has heard from it lately and it lacks little.
@@ -43,9 +43,10 @@ pub(crate) enum Step {
 }
 
 /// The next change, if one is due.
-pub(crate) fn next(seats: &[Seat], leader: u64, patience: &Patience) -> Option<Step> {
-    let forgotten =
-        |seat: &&Seat| !seat.voter && (seat.silent >= patience.seat || seat.replaced && seat.silent >= patience.vote);
+pub(crate) fn next(seats: &[MemberView], leader: u64, patience: &Patience) -> Option<Step> {
+    let forgotten = |seat: &&MemberView| {
+        !seat.voter && (seat.silent >= patience.seat || seat.replaced && seat.silent >= patience.vote)
+    };
     relief(seats, leader, patience.vote)
         .or_else(|| promotion(seats))
         .map(Step::Vote)
@@ -53,14 +54,14 @@ pub(crate) fn next(seats: &[Seat], leader: u64, patience: &Patience) -> Option<S
 }
 
 /// The voters without one that has been silent for long.
-fn relief(seats: &[Seat], leader: u64, patience: Duration) -> Option<BTreeSet<u64>> {
+fn relief(seats: &[MemberView], leader: u64, patience: Duration) -> Option<BTreeSet<u64>> {
     let silent = seats.iter().find(|seat| seat.voter && seat.id != leader && seat.silent >= patience)?;
     let voters = without(seats, silent.id, leader);
     (voters.len() >= VOTERS_LEFT).then_some(voters)
 }
 
 /// The voters after a promotion.
-fn promotion(seats: &[Seat]) -> Option<BTreeSet<u64>> {
+fn promotion(seats: &[MemberView]) -> Option<BTreeSet<u64>> {
     let mut voters: BTreeSet<u64> = seats.iter().filter(|seat| seat.voter).map(|seat| seat.id).collect();
     let ready: Vec<u64> = seats.iter().filter(|seat| !seat.voter && seat.ready).map(|seat| seat.id).collect();
     let possible = (voters.len() + ready.len()).min(VOTERS_MAX);
@@ -74,8 +75,8 @@ fn promotion(seats: &[Seat]) -> Option<BTreeSet<u64>> {
 
 /// The voters without a member: a ready learner takes its place; where there is none, another
 /// voter steps back rather than leave an even number. Never the leader.
-pub(crate) fn without(seats: &[Seat], member: u64, leader: u64) -> BTreeSet<u64> {
-    let rest: Vec<Seat> = seats.iter().filter(|seat| seat.id != member).copied().collect();
+pub(crate) fn without(seats: &[MemberView], member: u64, leader: u64) -> BTreeSet<u64> {
+    let rest: Vec<MemberView> = seats.iter().filter(|seat| seat.id != member).copied().collect();
     let mut voters: BTreeSet<u64> = rest.iter().filter(|seat| seat.voter).map(|seat| seat.id).collect();
     if voters.len().is_multiple_of(2) {
         let stand_in = rest.iter().find(|seat| !seat.voter && seat.ready).map(|seat| seat.id);
@@ -96,22 +97,23 @@ mod tests {
 
     const PATIENCE: Patience = Patience { vote: Duration::from_secs(10), seat: Duration::from_secs(3_600) };
 
-    fn seats(voters: &[u64], ready: &[u64], other: &[u64]) -> Vec<Seat> {
-        let seat =
-            |voter, ready| move |id: &u64| Seat { id: *id, voter, ready, silent: Duration::ZERO, replaced: false };
+    fn seats(voters: &[u64], ready: &[u64], other: &[u64]) -> Vec<MemberView> {
+        let seat = |voter, ready| {
+            move |id: &u64| MemberView { id: *id, voter, ready, silent: Duration::ZERO, replaced: false }
+        };
         let voters = voters.iter().map(seat(true, true));
         voters.chain(ready.iter().map(seat(false, true))).chain(other.iter().map(seat(false, false))).collect()
     }
 
     /// The same, with some that have been silent for so many seconds.
-    fn silent(mut seats: Vec<Seat>, ids: &[u64], secs: u64) -> Vec<Seat> {
+    fn silent(mut seats: Vec<MemberView>, ids: &[u64], secs: u64) -> Vec<MemberView> {
         for seat in seats.iter_mut().filter(|seat| ids.contains(&seat.id)) {
             (seat.ready, seat.silent) = (false, Duration::from_secs(secs));
         }
         seats
     }
 
-    fn vote(seats: &[Seat]) -> Option<Vec<u64>> {
+    fn vote(seats: &[MemberView]) -> Option<Vec<u64>> {
         match next(seats, 1, &PATIENCE) {
             Some(Step::Vote(voters)) => Some(voters.into_iter().collect()),
             Some(Step::Forget(_)) | None => None,
@@ -140,7 +142,7 @@ mod tests {
 
     #[test]
     fn a_removed_voter_is_replaced_or_another_one_steps_back() {
-        let without = |seats: &[Seat], member| without(seats, member, 1).into_iter().collect::<Vec<u64>>();
+        let without = |seats: &[MemberView], member| without(seats, member, 1).into_iter().collect::<Vec<u64>>();
         assert_eq!(without(&seats(&[1, 2, 3], &[4], &[]), 2), [1, 3, 4]);
         assert_eq!(without(&seats(&[1, 2, 3], &[], &[]), 2), [1]);
         assert_eq!(without(&seats(&[1, 2, 3], &[4], &[]), 4), [1, 2, 3]);

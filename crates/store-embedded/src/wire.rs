@@ -71,7 +71,7 @@ pub(crate) enum Request {
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) enum Answer {
+pub(crate) enum Response {
     /// A piece of a long snapshot; more follows.
     Piece(Vec<Entry>),
     /// The end of a snapshot.
@@ -130,14 +130,14 @@ impl Request {
     }
 }
 
-impl Answer {
+impl Response {
     /// As the answer to a commit or a revoke.
     pub(crate) fn committed(self) -> Committed {
         match self {
-            Answer::Committed(committed) => committed,
-            Answer::Unknown(why) => Committed::Unknown(why),
-            Answer::Unavailable(why) | Answer::Refused(why) => Committed::Unavailable(Unavailable { why }),
-            Answer::NotLeader { .. } => Committed::Unavailable(Unavailable { why: self.unexpected() }),
+            Response::Committed(committed) => committed,
+            Response::Unknown(why) => Committed::Unknown(why),
+            Response::Unavailable(why) | Response::Refused(why) => Committed::Unavailable(Unavailable { why }),
+            Response::NotLeader { .. } => Committed::Unavailable(Unavailable { why: self.unexpected() }),
             other => Committed::Unknown(other.unexpected()),
         }
     }
@@ -145,7 +145,7 @@ impl Answer {
     /// As the answer to a grant.
     pub(crate) fn granted(self) -> Result<LeaseId, Unavailable> {
         match self {
-            Answer::Granted(lease) => Ok(lease),
+            Response::Granted(lease) => Ok(lease),
             other => Err(Unavailable { why: other.unexpected() }),
         }
     }
@@ -153,7 +153,7 @@ impl Answer {
     /// As the answer to a renewal.
     pub(crate) fn renewed(self) -> Result<Renewal, Unavailable> {
         match self {
-            Answer::Renewed(renewal) => Ok(renewal),
+            Response::Renewed(renewal) => Ok(renewal),
             other => Err(Unavailable { why: other.unexpected() }),
         }
     }
@@ -161,52 +161,52 @@ impl Answer {
     /// For a reader that expected another one.
     pub(crate) fn unexpected(&self) -> String {
         let name = match self {
-            Answer::Piece(_) | Answer::Snapshot { .. } => "a snapshot",
-            Answer::Committed(_) => "a commit's",
-            Answer::Granted(_) => "a lease",
-            Answer::Renewed(_) => "a renewal's",
-            Answer::ReadIndex(_) => "a read index",
-            Answer::Joined { .. } => "an invitation",
-            Answer::Done => "done",
-            Answer::Status(_) => "a status",
-            Answer::NotLeader { .. } => return "no leader is known".to_owned(),
-            Answer::Unavailable(why) | Answer::Refused(why) | Answer::Unknown(why) => return why.clone(),
+            Response::Piece(_) | Response::Snapshot { .. } => "a snapshot",
+            Response::Committed(_) => "a commit's",
+            Response::Granted(_) => "a lease",
+            Response::Renewed(_) => "a renewal's",
+            Response::ReadIndex(_) => "a read index",
+            Response::Joined { .. } => "an invitation",
+            Response::Done => "done",
+            Response::Status(_) => "a status",
+            Response::NotLeader { .. } => return "no leader is known".to_owned(),
+            Response::Unavailable(why) | Response::Refused(why) | Response::Unknown(why) => return why.clone(),
         };
         format!("the answer was {name}, to another question")
     }
 }
 
-impl Body for Answer {
-    fn split(self) -> Vec<Answer> {
-        let Answer::Snapshot { at, entries } = self else { return vec![self] };
+impl Body for Response {
+    fn split(self) -> Vec<Response> {
+        let Response::Snapshot { at, entries } = self else { return vec![self] };
         let mut pieces = Vec::new();
         let (mut piece, mut bytes) = (Vec::new(), 0);
         for entry in entries {
             bytes += entry.key.len() + entry.value.len();
             piece.push(entry);
             if piece.len() >= PIECE_ENTRIES || bytes >= PIECE_BYTES {
-                pieces.push(Answer::Piece(std::mem::take(&mut piece)));
+                pieces.push(Response::Piece(std::mem::take(&mut piece)));
                 bytes = 0;
             }
         }
-        pieces.push(Answer::Snapshot { at, entries: piece });
+        pieces.push(Response::Snapshot { at, entries: piece });
         pieces
     }
 
     fn is_piece(&self) -> bool {
-        matches!(self, Answer::Piece(_))
+        matches!(self, Response::Piece(_))
     }
 
-    fn join(pieces: Vec<Answer>, last: Answer) -> Answer {
-        let Answer::Snapshot { at, entries: rest } = last else { return last };
+    fn join(pieces: Vec<Response>, last: Response) -> Response {
+        let Response::Snapshot { at, entries: rest } = last else { return last };
         let mut entries = Vec::new();
         for piece in pieces {
-            if let Answer::Piece(more) = piece {
+            if let Response::Piece(more) = piece {
                 entries.extend(more);
             }
         }
         entries.extend(rest);
-        Answer::Snapshot { at, entries }
+        Response::Snapshot { at, entries }
     }
 }
 

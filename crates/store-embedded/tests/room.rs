@@ -11,7 +11,7 @@ use std::{
 
 use rustix::io::Errno;
 use tenure_store::Txn;
-use tenure_store_embedded::{Drive, DriveFile, Embedded, EngineConfig, Hold, System};
+use tenure_store_embedded::{Embedded, EngineConfig, FileHandle, Filesystem, Hold, System};
 
 mod support;
 use support::{Noted, put, wait_for};
@@ -30,7 +30,7 @@ impl Crowded {
     }
 }
 
-impl Drive for Crowded {
+impl Filesystem for Crowded {
     fn take(&self, dir: &Path) -> io::Result<Option<Box<dyn Hold>>> {
         System.take(dir)
     }
@@ -43,11 +43,11 @@ impl Drive for Crowded {
         System.names(dir)
     }
 
-    fn open(&self, path: &Path) -> io::Result<Arc<dyn DriveFile>> {
+    fn open(&self, path: &Path) -> io::Result<Arc<dyn FileHandle>> {
         System.open(path)
     }
 
-    fn create(&self, path: &Path) -> io::Result<Arc<dyn DriveFile>> {
+    fn create(&self, path: &Path) -> io::Result<Arc<dyn FileHandle>> {
         let is_snapshot = path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("snapshot-"));
         if is_snapshot && self.crowded.load(Ordering::SeqCst) {
             self.refused.fetch_add(1, Ordering::SeqCst);
@@ -70,12 +70,12 @@ impl Drive for Crowded {
 }
 
 /// A server that takes a snapshot every 20 entries.
-async fn start(dir: &Path, drive: Arc<Crowded>) -> (Embedded, Noted) {
+async fn start(dir: &Path, filesystem: Arc<Crowded>) -> (Embedded, Noted) {
     let noted = Noted::default();
     let config = EngineConfig {
         fatal: noted.hook(),
         snapshot_entries: 20,
-        drive,
+        filesystem,
         ..EngineConfig::new(dir.join("data"), "alone", "127.0.0.1:0")
     };
     (Embedded::start(config).await.expect("the server starts"), noted)
@@ -83,16 +83,16 @@ async fn start(dir: &Path, drive: Arc<Crowded>) -> (Embedded, Noted) {
 
 async fn a_snapshot_waits_for_room(error: Errno) {
     let dir = tempfile::tempdir().expect("a directory");
-    let drive = Crowded::by(error);
-    let (server, noted) = start(dir.path(), Arc::clone(&drive)).await;
+    let filesystem = Crowded::by(error);
+    let (server, noted) = start(dir.path(), Arc::clone(&filesystem)).await;
     for n in 0..30 {
         put(&server.store(), &format!("before/{n}"), "v").await;
     }
-    wait_for("a snapshot is refused", || async { (drive.refused.load(Ordering::SeqCst) > 0).then_some(()) }).await;
+    wait_for("a snapshot is refused", || async { (filesystem.refused.load(Ordering::SeqCst) > 0).then_some(()) }).await;
     for n in 0..30 {
         put(&server.store(), &format!("meanwhile/{n}"), "v").await;
     }
-    drive.crowded.store(false, Ordering::SeqCst);
+    filesystem.crowded.store(false, Ordering::SeqCst);
     wait_for("a snapshot is taken", || async {
         let names = System.names(&dir.path().join("data")).expect("the data directory");
         names.iter().any(|name| name.starts_with("snapshot-") && !name.ends_with(".tmp")).then_some(())

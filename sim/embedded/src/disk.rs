@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use tenure_store_embedded::{Drive, DriveFile, Hold, LogBackend, StorageBackend};
+use tenure_store_embedded::{FileHandle, Filesystem, Hold, LogBackend, StorageBackend};
 
 use crate::{clock::Pulse, dice::Dice};
 
@@ -425,12 +425,12 @@ impl Attached {
         })
     }
 
-    fn open_file(&self, id: u64) -> Arc<dyn DriveFile> {
+    fn open_file(&self, id: u64) -> Arc<dyn FileHandle> {
         Arc::new(Open { on: self.clone(), id, is_log: false })
     }
 }
 
-impl Drive for Attached {
+impl Filesystem for Attached {
     fn take(&self, _dir: &Path) -> io::Result<Option<Box<dyn Hold>>> {
         let mut bits = self.platter.bits();
         bits.check(self.process)?;
@@ -450,7 +450,7 @@ impl Drive for Attached {
         Ok(bits.names.keys().cloned().collect())
     }
 
-    fn open(&self, path: &Path) -> io::Result<Arc<dyn DriveFile>> {
+    fn open(&self, path: &Path) -> io::Result<Arc<dyn FileHandle>> {
         let bits = self.platter.bits();
         bits.check(self.process)?;
         let id = *bits.names.get(&name(path)).ok_or(io::ErrorKind::NotFound)?;
@@ -458,7 +458,7 @@ impl Drive for Attached {
         Ok(self.open_file(id))
     }
 
-    fn create(&self, path: &Path) -> io::Result<Arc<dyn DriveFile>> {
+    fn create(&self, path: &Path) -> io::Result<Arc<dyn FileHandle>> {
         let bits = &mut *self.platter.bits();
         bits.write(self.process, true, false)?;
         let id = bits.create(name(path));
@@ -532,7 +532,7 @@ impl Open {
     }
 }
 
-impl DriveFile for Open {
+impl FileHandle for Open {
     fn size(&self) -> io::Result<u64> {
         self.with(|file| Ok(file.current.len() as u64))
     }

@@ -170,7 +170,7 @@ impl Server {
             timing: timing(),
             transport: world.network.at(self.place, pulse),
             fatal,
-            drive: Arc::new(disk.clone()),
+            filesystem: Arc::new(disk.clone()),
             log_backend: disk.log_backend(),
             log_writer: WriterMode::Task,
             snapshot_entries: world.snapshot_entries,

@@ -122,7 +122,7 @@ impl fmt::Debug for Disk {
 
 /// What one transaction does, in order.
 #[derive(Debug)]
-pub(crate) enum Change<'a> {
+pub(crate) enum LogOp<'a> {
     Put(u64, &'a [u8]),
     Meta(&'static str, &'a [u8]),
     Forget(&'static str),
@@ -182,7 +182,7 @@ impl Disk {
     /// Says whose log this is, durably. The file's name is the directory's business.
     pub(crate) fn stamp(&self, stamp: &Stamp) -> Result<(), EngineError> {
         let record = seal_meta(STAMP, stamp);
-        self.try_write([Change::Meta(STAMP, &record)]).map_err(|e| refusal(&self.path, e))
+        self.try_write([LogOp::Meta(STAMP, &record)]).map_err(|e| refusal(&self.path, e))
     }
 
     /// Makes it the log of somebody else, durably and at once: an empty one, or one of which nothing is left but the
@@ -192,18 +192,18 @@ impl Disk {
         if let Some((vote, last)) = after {
             records.extend([(VOTE, seal_meta(VOTE, vote)), (PURGED, seal_meta(PURGED, last))]);
         }
-        let forgotten = [VOTE, PURGED, COMMITTED].map(Change::Forget);
-        let meta = records.iter().map(|(key, record)| Change::Meta(key, record));
-        let changes = [Change::Remove(0..=u64::MAX)].into_iter().chain(forgotten).chain(meta);
+        let forgotten = [VOTE, PURGED, COMMITTED].map(LogOp::Forget);
+        let meta = records.iter().map(|(key, record)| LogOp::Meta(key, record));
+        let changes = [LogOp::Remove(0..=u64::MAX)].into_iter().chain(forgotten).chain(meta);
         self.try_write(changes).map_err(|e| refusal(&self.path, e))
     }
 
     /// One durable transaction. After an error nothing may be acknowledged any more.
-    pub(crate) fn write<'a>(&self, changes: impl IntoIterator<Item = Change<'a>>) -> Result<(), String> {
+    pub(crate) fn write<'a>(&self, changes: impl IntoIterator<Item = LogOp<'a>>) -> Result<(), String> {
         self.try_write(changes).map_err(|e| e.to_string())
     }
 
-    fn try_write<'a>(&self, changes: impl IntoIterator<Item = Change<'a>>) -> Result<(), redb::Error> {
+    fn try_write<'a>(&self, changes: impl IntoIterator<Item = LogOp<'a>>) -> Result<(), redb::Error> {
         let mut txn = self.database.begin_write()?;
         txn.set_durability(Durability::Immediate)?;
         // Recovery then never has to guess which of two commits was the last one.
@@ -213,14 +213,14 @@ impl Disk {
             let mut meta = txn.open_table(META)?;
             for change in changes {
                 match change {
-                    Change::Put(index, record) => {
+                    LogOp::Put(index, record) => {
                         log.insert(index, record)?;
                     }
-                    Change::Meta(key, record) => {
+                    LogOp::Meta(key, record) => {
                         meta.insert(key, record)?;
                     }
-                    Change::Forget(key) => drop(meta.remove(key)?),
-                    Change::Remove(range) => log.retain_in(range, |_, _| false)?,
+                    LogOp::Forget(key) => drop(meta.remove(key)?),
+                    LogOp::Remove(range) => log.retain_in(range, |_, _| false)?,
                 }
             }
         }

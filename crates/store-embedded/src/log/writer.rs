@@ -5,7 +5,7 @@ use std::{io, mem, thread};
 use openraft::storage::IOFlushed;
 use tokio::sync::{mpsc, oneshot};
 
-use super::disk::{COMMITTED, Change, Disk, PURGED, VOTE};
+use super::disk::{COMMITTED, Disk, LogOp, PURGED, VOTE};
 use crate::{data_dir::DataDir, fatal::FatalHook, raft::Types};
 
 const QUEUE: usize = 4096;
@@ -59,7 +59,7 @@ pub(super) fn gone() -> io::Error {
 
 impl Writer {
     pub(super) fn start(disk: Disk, dir: DataDir, mode: WriterMode, fatal: FatalHook) -> Writer {
-        let mut pen = Pen { disk: Some(disk), dir: Some(dir), committed: None, fatal };
+        let mut pen = WriterTask { disk: Some(disk), dir: Some(dir), committed: None, fatal };
         let (submit, mut queue) = mpsc::channel(QUEUE);
         match mode {
             WriterMode::Thread => drop(
@@ -108,7 +108,7 @@ fn drain(first: Write, queue: &mut mpsc::Receiver<Write>) -> Vec<Write> {
 
 /// Holds the disk until it fails or is told to stop.
 #[derive(Debug)]
-struct Pen {
+struct WriterTask {
     disk: Option<Disk>,
     dir: Option<DataDir>,
     /// The newest commit mark that is not on disk.
@@ -116,7 +116,7 @@ struct Pen {
     fatal: FatalHook,
 }
 
-impl Pen {
+impl WriterTask {
     fn write(&mut self, batch: Vec<Write>) {
         for write in &batch {
             if let Write::Committed { record } = write {
@@ -137,7 +137,7 @@ impl Pen {
     fn commit(&mut self, batch: &[Write]) -> Result<(), String> {
         let Some(disk) = &self.disk else { return Err("it was closed".to_owned()) };
         let committed = mem::take(&mut self.committed);
-        let mark = committed.iter().map(|record| Change::Meta(COMMITTED, record));
+        let mark = committed.iter().map(|record| LogOp::Meta(COMMITTED, record));
         let result = disk.write(batch.iter().flat_map(Write::changes).chain(mark));
         if let Err(why) = &result {
             let what = format!("{} could not be written durably: {why}", disk.path().display());
@@ -157,14 +157,12 @@ impl Write {
         }
     }
 
-    fn changes(&self) -> Vec<Change<'_>> {
+    fn changes(&self) -> Vec<LogOp<'_>> {
         match self {
-            Write::Append { records, .. } => {
-                records.iter().map(|(index, record)| Change::Put(*index, record)).collect()
-            }
-            Write::Vote { record, .. } => vec![Change::Meta(VOTE, record)],
-            Write::Truncate { from } => vec![Change::Remove(*from..=u64::MAX)],
-            Write::Purge { through, record } => vec![Change::Meta(PURGED, record), Change::Remove(0..=*through)],
+            Write::Append { records, .. } => records.iter().map(|(index, record)| LogOp::Put(*index, record)).collect(),
+            Write::Vote { record, .. } => vec![LogOp::Meta(VOTE, record)],
+            Write::Truncate { from } => vec![LogOp::Remove(*from..=u64::MAX)],
+            Write::Purge { through, record } => vec![LogOp::Meta(PURGED, record), LogOp::Remove(0..=*through)],
             Write::Committed { .. } | Write::Stop { .. } => Vec::new(),
         }
     }

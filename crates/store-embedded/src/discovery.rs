@@ -1,4 +1,4 @@
-//! Servers that have no cluster yet, all told the same: they ask each other, and [`forming`](crate::forming) decides.
+//! Servers that have no cluster yet, all told the same: they ask each other, and [`formation`](crate::formation) decides.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,9 +15,9 @@ use tracing::info;
 use crate::{
     bootstrap::{TOLD_EVERY, behind, in_words},
     config::EngineConfig,
-    forming::{Card, FRESH, Forming},
+    formation::{FRESH, Formation, Introduction},
     frame::{self, HELLO_MAX},
-    handshake::{Hello, Welcome},
+    handshake::{Handshake, Welcome},
     transport::{LinkPurpose, Listener, Stream},
 };
 
@@ -34,24 +34,24 @@ pub(crate) enum Begin {
 
 /// Who listens at an address.
 enum Met {
-    Newcomer(Card),
+    Newcomer(Introduction),
     Member,
 }
 
 /// Waits until a cluster is there, or this server is to found it: when so many see each other.
 pub(crate) async fn begin(config: &EngineConfig, me: u128, listener: &mut dyn Listener, expect: usize) -> Begin {
-    let forming = Arc::new(Mutex::new(Forming::new(me, expect)));
+    let formation = Arc::new(Mutex::new(Formation::new(me, expect)));
     tokio::select! {
-        begin = look_around(config, &forming, expect) => begin,
-        never = answer(listener, &forming) => match never {},
+        begin = look_around(config, &formation, expect) => begin,
+        never = answer(listener, &formation) => match never {},
     }
 }
 
-fn lock(forming: &Mutex<Forming>) -> MutexGuard<'_, Forming> {
-    forming.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(formation: &Mutex<Formation>) -> MutexGuard<'_, Formation> {
+    formation.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-async fn look_around(config: &EngineConfig, forming: &Mutex<Forming>, expect: usize) -> Begin {
+async fn look_around(config: &EngineConfig, formation: &Mutex<Formation>, expect: usize) -> Begin {
     let mut told: Option<(usize, String, Instant)> = None;
     loop {
         // Behind one name there may be many servers, and others every time.
@@ -71,10 +71,10 @@ async fn look_around(config: &EngineConfig, forming: &Mutex<Forming>, expect: us
             }
         }
         let now = Instant::now();
-        if lock(forming).hear(cards, now) {
+        if lock(formation).hear(cards, now) {
             return Begin::Found;
         }
-        let (here, why) = (lock(forming).in_sight(now), in_words(&silent));
+        let (here, why) = (lock(formation).in_sight(now), in_words(&silent));
         // Reasons may change with every round.
         let is_new = |(then, said, at): &(usize, String, Instant)| {
             *then != here || *said != why && now.duration_since(*at) >= TOLD_EVERY
@@ -90,7 +90,7 @@ async fn look_around(config: &EngineConfig, forming: &Mutex<Forming>, expect: us
 
 async fn ask(config: &EngineConfig, addr: &str) -> io::Result<Met> {
     let mut stream = config.transport.connect(addr, LinkPurpose::Store).await?;
-    frame::send(&mut stream, &Hello::of_newcomer()).await?;
+    frame::send(&mut stream, &Handshake::of_newcomer()).await?;
     let welcome: Welcome = frame::receive(&mut stream, HELLO_MAX).await?;
     if welcome.cluster != Welcome::NO_CLUSTER {
         return Ok(Met::Member);
@@ -98,11 +98,11 @@ async fn ask(config: &EngineConfig, addr: &str) -> io::Result<Met> {
     frame::receive(&mut stream, HELLO_MAX).await.map(Met::Newcomer)
 }
 
-async fn answer(listener: &mut dyn Listener, forming: &Arc<Mutex<Forming>>) -> Infallible {
+async fn answer(listener: &mut dyn Listener, formation: &Arc<Mutex<Formation>>) -> Infallible {
     loop {
         match listener.accept().await {
             Ok((stream, _)) => {
-                let card = lock(forming).card();
+                let card = lock(formation).card();
                 tokio::spawn(tokio::time::timeout(FRESH, show(stream, card)));
             }
             // Out of file descriptors, for instance: the next attempt may do.
@@ -112,8 +112,8 @@ async fn answer(listener: &mut dyn Listener, forming: &Arc<Mutex<Forming>>) -> I
 }
 
 /// A caller that wants a cluster hears that there is none; a caller that looks for one, too, reads on.
-async fn show(mut stream: Box<dyn Stream>, card: Card) -> io::Result<()> {
-    let _hello: Hello = frame::receive(&mut stream, HELLO_MAX).await?;
+async fn show(mut stream: Box<dyn Stream>, card: Introduction) -> io::Result<()> {
+    let _hello: Handshake = frame::receive(&mut stream, HELLO_MAX).await?;
     let refused = Some("it has no cluster yet".to_owned());
     frame::send(&mut stream, &Welcome { cluster: Welcome::NO_CLUSTER, refused }).await?;
     frame::send(&mut stream, &card).await

@@ -15,7 +15,7 @@ use crate::{
     rpc::{Rpc, Rpcs},
     snapshot::Snapshots,
     timing::RaftTiming,
-    wire::{Answer, Ask, Request},
+    wire::{Ask, Request, Response},
 };
 
 /// So long between two looks at a server that has not applied enough yet.
@@ -35,7 +35,7 @@ pub(crate) fn others(loaded: &Loaded, of_snapshot: Option<Membership>, me: u64) 
 /// Whether the cluster has removed that member. Silence says nothing, and a server that is behind says little: only
 /// what a leader has just proved counts.
 pub(crate) async fn was_removed(
-    lines: &Rpcs<Ask, Answer>,
+    lines: &Rpcs<Ask, Response>,
     member: u64,
     others: impl IntoIterator<Item = &String>,
     timing: &RaftTiming,
@@ -53,9 +53,9 @@ pub(crate) async fn was_removed(
     false
 }
 
-async fn is_removed(line: &Rpc<Ask, Answer>, member: u64, timing: &RaftTiming) -> Option<bool> {
+async fn is_removed(line: &Rpc<Ask, Response>, member: u64, timing: &RaftTiming) -> Option<bool> {
     let ask = async |request| line.call(Ask { relayed: false, request }, timing.rpc).await.ok();
-    let Some(Answer::Status(status)) = ask(Request::Status).await else { return None };
+    let Some(Response::Status(status)) = ask(Request::Status).await else { return None };
     if status.id == member {
         // Behind a name there may be the very server that asks.
         return None;
@@ -63,10 +63,10 @@ async fn is_removed(line: &Rpc<Ask, Answer>, member: u64, timing: &RaftTiming) -
     if status.members.iter().any(|known| known.id == member) {
         return status.has_quorum.then_some(false);
     }
-    let Some(Answer::ReadIndex(proved)) = ask(Request::ReadIndex).await else { return None };
+    let Some(Response::ReadIndex(proved)) = ask(Request::ReadIndex).await else { return None };
     let until = Instant::now() + timing.rpc;
     while Instant::now() < until {
-        let Some(Answer::Status(status)) = ask(Request::Status).await else { return None };
+        let Some(Response::Status(status)) = ask(Request::Status).await else { return None };
         if status.applied >= Some(proved.index) {
             return Some(status.members.iter().all(|known| known.id != member));
         }

@@ -18,7 +18,7 @@ const GONE: Duration = Duration::from_secs(60);
 
 /// What a server without a cluster says of itself.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Card {
+pub(crate) struct Introduction {
     /// Drawn at its start.
     pub(crate) id: u128,
     /// Who shall found the cluster, if it has made up its mind.
@@ -27,21 +27,21 @@ pub(crate) struct Card {
 
 /// One server's part in it.
 #[derive(Debug)]
-pub(crate) struct Forming {
+pub(crate) struct Formation {
     me: u128,
     expect: usize,
     backs: Option<u128>,
     heard: BTreeMap<u128, (Instant, Option<u128>)>,
 }
 
-impl Forming {
+impl Formation {
     /// So many servers are expected, this one among them.
-    pub(crate) fn new(me: u128, expect: usize) -> Forming {
-        Forming { me, expect, backs: None, heard: BTreeMap::new() }
+    pub(crate) fn new(me: u128, expect: usize) -> Formation {
+        Formation { me, expect, backs: None, heard: BTreeMap::new() }
     }
 
-    pub(crate) fn card(&self) -> Card {
-        Card { id: self.me, backs: self.backs }
+    pub(crate) fn card(&self) -> Introduction {
+        Introduction { id: self.me, backs: self.backs }
     }
 
     /// How many servers are in sight, this one among them.
@@ -50,7 +50,7 @@ impl Forming {
     }
 
     /// Takes in one round of answers. True if this server founds the cluster now.
-    pub(crate) fn hear(&mut self, cards: impl IntoIterator<Item = Card>, now: Instant) -> bool {
+    pub(crate) fn hear(&mut self, cards: impl IntoIterator<Item = Introduction>, now: Instant) -> bool {
         let others = cards.into_iter().filter(|card| card.id != self.me);
         self.heard.extend(others.map(|card| (card.id, (now, card.backs))));
         self.choose(now);
@@ -104,13 +104,13 @@ mod tests {
     /// so many rounds, none of whom hears of the other.
     fn founders(starts: &[u64], expect: usize, rounds: u64, mut lost: impl FnMut() -> bool) -> Vec<u128> {
         let begin = Instant::now();
-        let mut servers: Vec<Forming> = (0..starts.len()).map(|id| Forming::new(id as u128 + 1, expect)).collect();
+        let mut servers: Vec<Formation> = (0..starts.len()).map(|id| Formation::new(id as u128 + 1, expect)).collect();
         let mut founders = Vec::new();
         for round in 0..rounds {
             let now = begin + ROUND * round as u32;
             for at in (0..servers.len()).filter(|at| starts[*at] <= round) {
                 let there = servers.iter().zip(starts).filter(|(_, start)| **start <= round);
-                let cards: Vec<Card> = there.map(|(server, _)| server.card()).filter(|_| !lost()).collect();
+                let cards: Vec<Introduction> = there.map(|(server, _)| server.card()).filter(|_| !lost()).collect();
                 if servers[at].hear(cards, now) && !founders.contains(&servers[at].me) {
                     founders.push(servers[at].me);
                 }
@@ -132,9 +132,9 @@ mod tests {
     #[test]
     fn who_came_too_late_to_hear_of_a_dead_one_does_not_wait_for_it_forever() {
         let begin = Instant::now();
-        let [mut dead, mut two, mut three, mut late] = [1, 2, 3, 4].map(|id| Forming::new(id, 3));
+        let [mut dead, mut two, mut three, mut late] = [1, 2, 3, 4].map(|id| Formation::new(id, 3));
         for server in [&mut two, &mut three] {
-            server.hear([dead.card(), Card { id: 2, backs: None }, Card { id: 3, backs: None }], begin);
+            server.hear([dead.card(), Introduction { id: 2, backs: None }, Introduction { id: 3, backs: None }], begin);
             assert_eq!(server.card().backs, Some(1));
         }
         assert!(!dead.hear([], begin), "it dies before it hears of that");
