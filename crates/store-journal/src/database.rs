@@ -30,7 +30,7 @@ pub(crate) struct Database {
 
 /// How a database is, as far as a server knows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Pulse {
+pub struct DatabaseHealth {
     /// How long its last answer took.
     pub took: Duration,
     /// True if it has not answered for a while, or does not write.
@@ -101,9 +101,9 @@ impl Database {
         self.health.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn pulse(&self) -> Pulse {
+    pub(crate) fn pulse(&self) -> DatabaseHealth {
         let health = self.health();
-        Pulse { took: health.took, silent: health.is_silent(Instant::now()) }
+        DatabaseHealth { took: health.took, silent: health.is_silent(Instant::now()) }
     }
 
     /// Whether it has to be tried if leases can be renewed.

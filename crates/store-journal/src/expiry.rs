@@ -33,7 +33,7 @@ pub struct ServerLease {
 
 /// A lease's row, as it was read.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Said {
+pub(crate) struct LeaseRow {
     pub(crate) tag: u64,
     /// None if only a newer release can read it.
     pub(crate) word: Option<Word>,
@@ -65,7 +65,7 @@ impl Expiry {
         &mut self,
         now: Instant,
         renewable: Instant,
-        rows: &BTreeMap<LeaseId, Said>,
+        rows: &BTreeMap<LeaseId, LeaseRow>,
         leases: &BTreeMap<LeaseId, Duration>,
     ) -> Vec<Due> {
         self.seen.values_mut().for_each(|(_, since)| *since = renewable.clamp(*since, now));
@@ -76,7 +76,7 @@ impl Expiry {
         due
     }
 
-    fn judge(&mut self, now: Instant, lease: LeaseId, ttl: Duration, said: Option<&Said>) -> Option<Due> {
+    fn judge(&mut self, now: Instant, lease: LeaseId, ttl: Duration, said: Option<&LeaseRow>) -> Option<Due> {
         let tag = said.map(|said| said.tag);
         let (before, since) = self.seen.entry(lease).or_insert((tag, now));
         if *before != tag {
@@ -85,8 +85,8 @@ impl Expiry {
         let age = now - *since;
         match said {
             None => (age >= LEFT_HALF_DONE).then_some(Due::Row(lease)),
-            Some(Said { word: Some(Word::Over), .. }) => (age >= LEFT_HALF_DONE).then_some(Due::End(lease)),
-            Some(Said { tag, .. }) => (age >= ttl).then_some(Due::Over(lease, *tag)),
+            Some(LeaseRow { word: Some(Word::Over), .. }) => (age >= LEFT_HALF_DONE).then_some(Due::End(lease)),
+            Some(LeaseRow { tag, .. }) => (age >= ttl).then_some(Due::Over(lease, *tag)),
         }
     }
 }
@@ -112,7 +112,7 @@ mod tests {
 
         /// Looks every 200 ms for so long, and gives what was due at last.
         fn for_ms(&mut self, ms: u64, row: Option<(u64, Word)>) -> Vec<Due> {
-            let rows = row.map(|(tag, word)| (LEASE, Said { tag, word: Some(word) })).into_iter().collect();
+            let rows = row.map(|(tag, word)| (LEASE, LeaseRow { tag, word: Some(word) })).into_iter().collect();
             let mut due = Vec::new();
             for _ in 0..ms / 200 {
                 self.now += Duration::from_millis(200);
@@ -155,7 +155,7 @@ mod tests {
 
     #[test]
     fn the_row_of_a_lease_that_has_ended_is_removed() {
-        let rows = BTreeMap::from([(LEASE, Said { tag: 4, word: None })]);
+        let rows = BTreeMap::from([(LEASE, LeaseRow { tag: 4, word: None })]);
         let now = Instant::now();
         let due = Expiry::default().look(now, now, &rows, &BTreeMap::new());
         assert_eq!(due, [Due::Remove(LEASE, 4)]);

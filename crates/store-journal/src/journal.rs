@@ -11,16 +11,16 @@ use tenure_store::{
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::{
-    database::{Database, Pulse},
+    appender::{Appender, Ask, Trouble, Undone},
+    database::{Database, DatabaseHealth},
     driver::Driver,
     expiry::ServerLease,
-    keeper::{Ask, Keeper, Trouble, Undone},
     observer::observe,
     settings::Settings,
     shared::Shared,
 };
 
-/// So many calls may wait for the keeper before callers wait to be let in.
+/// So many calls may wait for the appender before callers wait to be let in.
 const WAITING: usize = 1024;
 
 /// A server's store. Clones share it; when the last one is dropped, its tasks end.
@@ -38,17 +38,17 @@ impl Journal {
     pub async fn open(driver: Arc<dyn Driver>, settings: Settings) -> Result<Journal, OpenError> {
         let (asks, inbox) = mpsc::channel(WAITING);
         let shared = Arc::new(Shared::new(Database::new(driver), settings));
-        let mut keeper = Keeper::new(Arc::clone(&shared), inbox);
+        let mut appender = Appender::new(Arc::clone(&shared), inbox);
         loop {
             let before = shared.seen().replica.next();
-            match keeper.catch_up(keeper.until(), None).await {
+            match appender.catch_up(appender.until(), None).await {
                 Ok(_) => break,
                 // A long journal takes longer than a call may.
                 Err(Trouble::Failed(_)) if shared.seen().replica.next() > before => (),
                 Err(why) => return Err(OpenError(why.to_string())),
             }
         }
-        tokio::spawn(keeper.run());
+        tokio::spawn(appender.run());
         tokio::spawn(observe(Arc::downgrade(&shared), asks.downgrade()));
         Ok(Journal { shared, asks })
     }
@@ -77,7 +77,7 @@ impl Journal {
     }
 
     /// How the database is.
-    pub fn pulse(&self) -> Pulse {
+    pub fn pulse(&self) -> DatabaseHealth {
         self.shared.database.pulse()
     }
 

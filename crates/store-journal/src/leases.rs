@@ -14,7 +14,7 @@ use crate::{
     database::Database,
     driver::{Driver, Failed, If, JournalRow, Space},
     entry::{decode, encode},
-    expiry::{Said, ServerLease, Word},
+    expiry::{LeaseRow, ServerLease, Word},
     journal::Journal,
     shared::draw,
 };
@@ -42,8 +42,8 @@ pub(crate) fn unavailable(failed: Failed) -> Unavailable {
     Unavailable { why: failed.why().to_owned() }
 }
 
-fn said(row: &JournalRow) -> Said {
-    Said { tag: row.tag, word: decode(&row.body).ok() }
+fn said(row: &JournalRow) -> LeaseRow {
+    LeaseRow { tag: row.tag, word: decode(&row.body).ok() }
 }
 
 /// The servers that the leases' rows name: those that were alive within a time to live.
@@ -52,10 +52,10 @@ fn said(row: &JournalRow) -> Said {
 /// The database did not answer in time.
 pub async fn servers(driver: Arc<dyn Driver>, patience: Duration) -> Result<BTreeSet<ServerLease>, Failed> {
     let rows = rows(&Database::new(driver), Instant::now() + patience).await?;
-    Ok(rows.into_values().filter_map(Said::server).collect())
+    Ok(rows.into_values().filter_map(LeaseRow::server).collect())
 }
 
-impl Said {
+impl LeaseRow {
     pub(crate) fn server(self) -> Option<ServerLease> {
         match self.word {
             Some(Word::Alive(server)) => Some(server),
@@ -82,8 +82,8 @@ impl Journal {
             let condition = match known {
                 Some(tag) => If::Tagged(tag),
                 None => match self.row(lease, until).await.map_err(unavailable)? {
-                    Some(Said { word: Some(Word::Over), .. }) => return self.end(lease).await,
-                    Some(Said { tag, .. }) => If::Tagged(tag),
+                    Some(LeaseRow { word: Some(Word::Over), .. }) => return self.end(lease).await,
+                    Some(LeaseRow { tag, .. }) => If::Tagged(tag),
                     None if self.is_alive(lease).await?.is_none() => return Ok(Renewal::Gone),
                     None => If::Absent,
                 },
@@ -133,14 +133,14 @@ impl Journal {
         self.shared.database.put(Space::Lease, row, condition, until).await.map(|done| (done, tag))
     }
 
-    async fn row(&self, lease: LeaseId, until: Instant) -> Result<Option<Said>, Failed> {
+    async fn row(&self, lease: LeaseId, until: Instant) -> Result<Option<LeaseRow>, Failed> {
         let page = self.shared.database.read(Space::Lease, lease.0, until).await?;
         Ok(page.rows.first().filter(|row| row.at == lease.0).map(said))
     }
 }
 
 /// All rows of leases.
-pub(crate) async fn rows(database: &Database, until: Instant) -> Result<BTreeMap<LeaseId, Said>, Failed> {
+pub(crate) async fn rows(database: &Database, until: Instant) -> Result<BTreeMap<LeaseId, LeaseRow>, Failed> {
     let (mut rows, mut from) = (BTreeMap::new(), 0);
     loop {
         let page = database.read(Space::Lease, from, until).await?;

@@ -5,7 +5,7 @@
 //!
 //! # The life of a commit
 //!
-//! 1. A server has one task that writes (`keeper`). It puts all that waits as the next entry, on the condition that
+//! 1. A server has one task that writes (`appender`). It puts all that waits as the next entry, on the condition that
 //!    there is none of that number *and that the one before it is the last that this server has applied*. So who slept
 //!    while others went on, and trimmed the log, cannot write where nobody reads any more.
 //! 2. If the condition held, nothing is missing here: the entry is applied, and all who wait are answered, readers too.
@@ -36,7 +36,7 @@ mod database;
 mod entry;
 mod expiry;
 mod journal;
-mod keeper;
+mod appender;
 mod leases;
 mod observer;
 mod pieces;
@@ -47,7 +47,7 @@ mod shared;
 mod snapshot;
 
 pub use crate::{
-    database::Pulse,
+    database::DatabaseHealth,
     entry::Unreadable,
     expiry::ServerLease,
     journal::{Journal, OpenError},

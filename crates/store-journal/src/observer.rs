@@ -10,10 +10,10 @@ use tokio::{
 use tracing::debug;
 
 use crate::{
+    appender::Ask,
     driver::{Failed, If, Space},
-    expiry::{Due, Expiry, Said, Word},
+    expiry::{Due, Expiry, LeaseRow, Word},
     journal::Journal,
-    keeper::Ask,
     leases::{rows, unavailable},
     shared::Shared,
 };
@@ -48,7 +48,7 @@ impl Journal {
             self.write(PROBE, &Word::Over, probe).await.map_err(unavailable)?;
         }
         let now = Instant::now();
-        *self.shared.renewed.servers() = rows.values().cloned().filter_map(Said::server).collect();
+        *self.shared.renewed.servers() = rows.values().cloned().filter_map(LeaseRow::server).collect();
         self.sync().await?;
         let leases: BTreeMap<LeaseId, Duration> = {
             let seen = &mut *self.shared.seen();

@@ -53,7 +53,7 @@ pub(crate) fn is_head(row: u64) -> bool {
 
 /// Where the pieces of a snapshot lie.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Parcel {
+pub(crate) struct SnapshotManifest {
     /// The number of the first one; the others follow it.
     first: u64,
     count: u64,
@@ -61,9 +61,9 @@ pub(crate) struct Parcel {
     tag: u64,
 }
 
-impl Parcel {
-    pub(crate) fn of(bytes: &[u8], first: u64, tag: u64) -> Parcel {
-        Parcel { first, count: bytes.len().div_ceil(PIECE) as u64, tag }
+impl SnapshotManifest {
+    pub(crate) fn of(bytes: &[u8], first: u64, tag: u64) -> SnapshotManifest {
+        SnapshotManifest { first, count: bytes.len().div_ceil(PIECE) as u64, tag }
     }
 
     /// Writes the pieces. False if another's are there.

@@ -1,7 +1,7 @@
 //! PostgreSQL: one table, one statement for each verb. No transaction is left open, no statement is prepared by name, and
 //! nothing depends on a session, so a pooler may be in between.
 
-mod line;
+mod connection;
 
 use std::time::Duration;
 
@@ -13,9 +13,9 @@ use tokio_postgres::{
 };
 
 use crate::driver::{Driver, Failed, If, JournalRow, Page, Space, Unopened};
-use line::{Line, told};
+use connection::{Reconnecting, told};
 
-pub use line::{LoggedIn, Login};
+pub use connection::{LoggedIn, Login};
 
 /// The table, unless another name is given.
 pub const TABLE: &str = "tenure_journal";
@@ -35,8 +35,8 @@ pub struct Postgres {
     login: Login,
     statements: Statements,
     /// What waits for the disk does not hold up a renewal.
-    log: Line,
-    rest: Line,
+    log: Reconnecting,
+    rest: Reconnecting,
 }
 
 /// What makes the table, and what a program that may not make it needs.
@@ -109,8 +109,12 @@ impl Postgres {
     /// # Errors
     /// Nobody can log in, or the table is not there and may not be made; with the remedy.
     pub async fn open(login: Login, table: &str) -> Result<Postgres, Unopened> {
-        let postgres =
-            Postgres { login, statements: Statements::new(table), log: Line::default(), rest: Line::default() };
+        let postgres = Postgres {
+            login,
+            statements: Statements::new(table),
+            log: Reconnecting::default(),
+            rest: Reconnecting::default(),
+        };
         match timeout(OPENING, postgres.find(table)).await {
             Ok(found) => found.map(|()| postgres),
             Err(_) => Err(Unopened::Away(format!("the database did not answer within {OPENING:?}"))),
@@ -144,7 +148,7 @@ impl Postgres {
         )))
     }
 
-    fn line(&self, space: Space) -> &Line {
+    fn line(&self, space: Space) -> &Reconnecting {
         match space {
             Space::Log => &self.log,
             Space::Lease | Space::Snapshot => &self.rest,

@@ -11,8 +11,8 @@ use tokio::time::Instant;
 use tracing::{debug, error, warn};
 
 use crate::{
+    appender::{Appender, Draft, Placed, Trouble},
     entry::{Entry, Unreadable},
-    keeper::{Draft, Keeper, Placed, Trouble},
     pieces,
     replica::Mark,
 };
@@ -28,7 +28,7 @@ pub(crate) struct Pause {
     last: Option<Mark>,
 }
 
-impl Keeper {
+impl Appender {
     /// Does what is due now, if something is lost.
     pub(crate) async fn go_on_after_a_loss(&mut self) -> Result<(), Unreadable> {
         let (missing, suspended, last) = {

@@ -36,7 +36,7 @@ pub(crate) struct Replica {
 
 /// How rows of the log go on from what a replica has.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Sequel {
+pub(crate) enum Continuation {
     /// They begin with the last entry that is applied here.
     Follows,
     /// That entry is gone, and later ones are there: others have gone on without this server, and trimmed the log.
@@ -57,14 +57,14 @@ impl Replica {
     }
 
     /// Judges rows that were read [from there](Replica::resume_from) by the first of them.
-    pub(crate) fn sequel(&self, first: Option<Mark>) -> Sequel {
+    pub(crate) fn sequel(&self, first: Option<Mark>) -> Continuation {
         match (self.last, first) {
-            (None, None) => Sequel::Follows,
-            (None, Some(first)) if first.at == 0 => Sequel::Follows,
-            (None, Some(_)) => Sequel::Trimmed,
-            (Some(last), Some(first)) if first == last => Sequel::Follows,
-            (Some(last), Some(first)) if first.at > last.at => Sequel::Trimmed,
-            (Some(_), _) => Sequel::Lost,
+            (None, None) => Continuation::Follows,
+            (None, Some(first)) if first.at == 0 => Continuation::Follows,
+            (None, Some(_)) => Continuation::Trimmed,
+            (Some(last), Some(first)) if first == last => Continuation::Follows,
+            (Some(last), Some(first)) if first.at > last.at => Continuation::Trimmed,
+            (Some(_), _) => Continuation::Lost,
         }
     }
 

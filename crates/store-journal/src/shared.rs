@@ -17,15 +17,15 @@ use crate::{
 pub(crate) struct Shared {
     pub(crate) database: Database,
     pub(crate) settings: Settings,
-    /// Wakes the keeper: others have appended.
+    /// Wakes the appender: others have appended.
     pub(crate) more: Notify,
     pub(crate) renewed: Renewed,
-    seen: Mutex<Seen>,
+    seen: Mutex<AppliedState>,
 }
 
 /// The state as this server knows it, and those who watch it.
 #[derive(Default)]
-pub(crate) struct Seen {
+pub(crate) struct AppliedState {
     pub(crate) replica: Replica,
     pub(crate) hub: WatchHub,
     /// Until it turns up again or is made good, nobody is served.
@@ -54,14 +54,14 @@ impl Shared {
         Shared { database, settings, more: Notify::new(), renewed: Renewed::default(), seen: Mutex::default() }
     }
 
-    pub(crate) fn seen(&self) -> MutexGuard<'_, Seen> {
+    pub(crate) fn seen(&self) -> MutexGuard<'_, AppliedState> {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Seen {
+impl AppliedState {
     /// Itself, if clients may be served.
-    pub(crate) fn open(&mut self) -> Result<&mut Seen, Unavailable> {
+    pub(crate) fn open(&mut self) -> Result<&mut AppliedState, Unavailable> {
         match self.unsettled().is_some() || self.replica.suspended.is_some() {
             false => Ok(self),
             true => Err(Unavailable {

@@ -6,10 +6,10 @@ use tokio::time::Instant;
 use tracing::{debug, warn};
 
 use crate::{
+    appender::Trouble,
     driver::{Failed, JournalRow, Space},
     entry::{decode, encode},
-    keeper::Trouble,
-    pieces::{self, Parcel},
+    pieces::{self, SnapshotManifest},
     replica::Replica,
     shared::{Shared, draw},
 };
@@ -48,7 +48,7 @@ async fn write(shared: &Shared, replica: &Replica) -> Result<bool, Failed> {
         return Ok(false);
     }
     let bytes = encode(replica);
-    let parcel = Parcel::of(&bytes, at + 1, tag);
+    let parcel = SnapshotManifest::of(&bytes, at + 1, tag);
     let head = JournalRow { at, tag, body: encode(&parcel) };
     Ok(shared.database.add(Space::Snapshot, head, until()).await?
         && parcel.write(&bytes, &shared.database, until).await?
@@ -73,7 +73,7 @@ pub(crate) async fn newest(shared: &Shared, before: u64) -> Result<Option<Replic
     }
     let fits = |head: &JournalRow| pieces::is_head(head.at) && pieces::entry_after(head.at) <= before;
     for head in heads.into_iter().rev().filter(fits) {
-        let parcel: Parcel = decode(&head.body)?;
+        let parcel: SnapshotManifest = decode(&head.body)?;
         if let Some(bytes) = parcel.read(&shared.database, until).await? {
             let replica = decode(&bytes)?;
             if is_of_this_log(shared, &replica).await? {

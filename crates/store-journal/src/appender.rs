@@ -17,7 +17,7 @@ use crate::{
     entry::{Entry, Unreadable, decode, encode},
     pieces,
     recovery::{Pause, UNSEEN},
-    replica::{Mark, Replica, Sequel, weight},
+    replica::{Continuation, Mark, Replica, weight},
     shared::{Shared, draw},
     snapshot,
 };
@@ -29,7 +29,7 @@ const HEAVY: usize = 4 * 1024;
 /// A pause before the same place is tried again.
 const AGAIN: std::time::Duration = std::time::Duration::from_millis(10);
 
-/// What clients want of the keeper.
+/// What clients want of the appender.
 pub(crate) enum Ask {
     /// This should happen.
     Do(Command, oneshot::Sender<Result<Reply, Undone>>),
@@ -44,7 +44,7 @@ pub(crate) struct Undone {
     pub(crate) why: Trouble,
 }
 
-/// Why the keeper could not do something.
+/// Why the appender could not do something.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Trouble {
     /// Not for the moment.
@@ -53,7 +53,7 @@ pub(crate) enum Trouble {
     Unreadable(Unreadable),
 }
 
-pub(crate) struct Keeper {
+pub(crate) struct Appender {
     pub(crate) shared: Arc<Shared>,
     asks: mpsc::Receiver<Ask>,
     /// A snapshot that is to be saved.
@@ -124,9 +124,9 @@ impl Batch {
     }
 }
 
-impl Keeper {
-    pub(crate) fn new(shared: Arc<Shared>, asks: mpsc::Receiver<Ask>) -> Keeper {
-        Keeper { shared, asks, due: None, skipped: false, heavy: None, looked: Instant::now(), pause: None }
+impl Appender {
+    pub(crate) fn new(shared: Arc<Shared>, asks: mpsc::Receiver<Ask>) -> Appender {
+        Appender { shared, asks, due: None, skipped: false, heavy: None, looked: Instant::now(), pause: None }
     }
 
     /// Runs as long as somebody uses the store and this release can read the journal.
@@ -301,9 +301,9 @@ impl Keeper {
             let first = page.rows.first().map(|row| Mark { at: row.at, tag: row.tag });
             let sequel = self.shared.seen().replica.sequel(first);
             let whole = match sequel {
-                Sequel::Follows => self.follow(page.rows, mine, &mut replies)?,
-                Sequel::Trimmed => false,
-                Sequel::Lost => {
+                Continuation::Follows => self.follow(page.rows, mine, &mut replies)?,
+                Continuation::Trimmed => false,
+                Continuation::Lost => {
                     // What has just been read may be forgotten, too.
                     replies = None;
                     self.lose().await?;
@@ -319,7 +319,7 @@ impl Keeper {
                     return Ok(replies);
                 }
                 // A page is not always of one moment: what it lacked is there at the next look, or was trimmed.
-                false if stuck || sequel == Sequel::Trimmed => self.reload().await?,
+                false if stuck || sequel == Continuation::Trimmed => self.reload().await?,
                 false => (),
             }
             stuck = !whole && next == before;

@@ -45,7 +45,7 @@ type Opening = Shared<BoxFuture<'static, Result<Arc<Open>, String>>>;
 
 /// See above.
 #[derive(Default)]
-pub(super) struct Line(Mutex<Logins>);
+pub(super) struct Reconnecting(Mutex<Logins>);
 
 #[derive(Default)]
 struct Logins {
@@ -72,7 +72,7 @@ struct Progress {
     since: Instant,
 }
 
-impl Line {
+impl Reconnecting {
     /// A connection that answers, as far as is known.
     pub(super) async fn session(&self, login: &Login) -> Result<Arc<Open>, String> {
         let opening = self.0.lock().unwrap_or_else(PoisonError::into_inner).opening(login)?;
@@ -202,7 +202,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_database_that_refuses_logins_is_not_overrun_by_them() {
-        let (logins, line) = (Arc::new(AtomicU32::new(0)), Line::default());
+        let (logins, line) = (Arc::new(AtomicU32::new(0)), Reconnecting::default());
         let counted = Arc::clone(&logins);
         let login: Login = Arc::new(move || {
             counted.fetch_add(1, Ordering::Relaxed);
