@@ -43,17 +43,17 @@ impl fmt::Display for Balance {
 /// Counts rows against what was produced: one bit per record, so that millions of them fit.
 #[derive(Debug)]
 pub struct Count {
-    feeds: HashMap<String, Seen>,
+    feeds: HashMap<String, SequenceSet>,
     balance: Balance,
 }
 
 #[derive(Debug)]
-struct Seen {
+struct SequenceSet {
     produced: u64,
     bits: Vec<u64>,
 }
 
-impl Seen {
+impl SequenceSet {
     /// True the first time; none if there is no such record.
     fn mark(&mut self, seq: i64) -> Option<bool> {
         let index = u64::try_from(seq).ok()?.checked_sub(1).filter(|index| *index < self.produced)?;
@@ -67,7 +67,7 @@ impl Seen {
 impl Count {
     /// An empty count against how many records of each feed were produced, numbered from 1.
     pub fn of(produced: &BTreeMap<String, u64>) -> Count {
-        let seen = |produced: u64| Seen { produced, bits: vec![0; produced.div_ceil(64) as usize] };
+        let seen = |produced: u64| SequenceSet { produced, bits: vec![0; produced.div_ceil(64) as usize] };
         Count {
             feeds: produced.iter().map(|(feed, produced)| (feed.clone(), seen(*produced))).collect(),
             balance: Balance { sent: produced.values().sum(), ..Balance::default() },

@@ -97,7 +97,7 @@ enum Command {
     Node(node::Node),
     /// Look at the cluster as a whole.
     #[command(subcommand)]
-    Cluster(cluster::Cluster),
+    Cluster(cluster::ClusterCommand),
     /// Start a director, which sends clients to services and flows; look at what directors know.
     #[command(visible_alias = "directors", after_help = director::EXAMPLES)]
     Director(director::Director),

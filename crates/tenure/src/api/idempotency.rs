@@ -47,7 +47,7 @@ struct Entry {
     /// Which call it was: method, path and, unless it was a bulk one, body.
     call: u64,
     /// None while the call is under way.
-    answer: Option<Answer>,
+    answer: Option<StoredResponse>,
     /// The digest of a bulk body.
     bulk: Option<u64>,
 }
@@ -63,7 +63,7 @@ struct Hashed {
 }
 
 #[derive(Clone)]
-struct Answer {
+struct StoredResponse {
     status: StatusCode,
     headers: HeaderMap,
     body: Bytes,
@@ -71,7 +71,7 @@ struct Answer {
 
 enum Begun {
     First(Ticket),
-    Repeat(Answer, Option<u64>),
+    Repeat(StoredResponse, Option<u64>),
     UnderWay,
     OtherCall,
 }
@@ -194,7 +194,7 @@ impl Ticket {
     async fn keep(mut self, response: Response, digest: Option<&Digest>) -> Response {
         let (parts, body) = response.into_parts();
         let body = axum::body::to_bytes(body, usize::MAX).await.unwrap_or_default();
-        let answer = Answer { status: parts.status, headers: parts.headers, body };
+        let answer = StoredResponse { status: parts.status, headers: parts.headers, body };
         let bulk = digest.map(Digest::whole);
         let passing =
             answer.status.is_server_error() || matches!(answer.status, StatusCode::CONFLICT) || bulk == Some(None);
@@ -220,7 +220,7 @@ impl Drop for Ticket {
     }
 }
 
-impl IntoResponse for Answer {
+impl IntoResponse for StoredResponse {
     fn into_response(self) -> Response {
         let mut response = (self.status, self.headers, self.body).into_response();
         response.headers_mut().insert("idempotency-replayed", HeaderValue::from_static("true"));

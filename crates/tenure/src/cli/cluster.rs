@@ -10,7 +10,7 @@ use crate::api::views::{ClusterView, MemberGoneView, NodePage, RekeyView};
 
 /// What to look at or to do.
 #[derive(Subcommand)]
-pub(super) enum Cluster {
+pub(super) enum ClusterCommand {
     /// The store, the coordinator, the health.
     Status,
     /// Who keeps the store, who votes, who runs flows.
@@ -28,13 +28,13 @@ pub(super) enum Cluster {
     },
 }
 
-impl Cluster {
+impl ClusterCommand {
     pub(super) async fn run(&self, client: &Client) -> Result<(), Failure> {
         match self {
-            Cluster::Status => status(client).await,
-            Cluster::Members => members(client).await,
-            Cluster::Remove { name } => remove(client, name).await,
-            Cluster::Rekey { force } => rekey(client, *force).await,
+            ClusterCommand::Status => status(client).await,
+            ClusterCommand::Members => members(client).await,
+            ClusterCommand::Remove { name } => remove(client, name).await,
+            ClusterCommand::Rekey { force } => rekey(client, *force).await,
         }
     }
 }

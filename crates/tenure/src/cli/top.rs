@@ -40,7 +40,7 @@ pub(super) struct Top {
 
 /// What the API said last.
 #[derive(Default)]
-struct Seen {
+struct LastResponses {
     flows: BTreeMap<String, FlowLine>,
     mark: Option<String>,
     /// When all flows are to be read anew.
@@ -52,7 +52,7 @@ impl Top {
     pub(super) async fn run(&self, client: &Client) -> Result<(), Failure> {
         let activity = Mutex::new(Activity::default());
         if !io::stdout().is_terminal() {
-            let lines = look(client, &mut Seen::default(), &activity, (160, usize::MAX)).await?;
+            let lines = look(client, &mut LastResponses::default(), &activity, (160, usize::MAX)).await?;
             return show::line(lines.join("\n"));
         }
         let first: ClusterView = client.get(&["v1", "cluster"], &[]).await?;
@@ -80,7 +80,7 @@ impl Top {
     }
 
     async fn refresh(&self, client: &Client, activity: &Mutex<Activity>) -> Result<(), Failure> {
-        let (mut seen, mut painter) = (Seen::default(), Painter::default());
+        let (mut seen, mut painter) = (LastResponses::default(), Painter::default());
         let mut answered = Instant::now();
         loop {
             let size = terminal_size::terminal_size().map_or(USUAL, |(Width(w), Height(h))| (w.into(), h.into()));
@@ -117,7 +117,7 @@ fn draw(mut lines: Vec<String>, painter: &mut Painter, size: (usize, usize)) -> 
 
 async fn look(
     client: &Client,
-    seen: &mut Seen,
+    seen: &mut LastResponses,
     activity: &Mutex<Activity>,
     (width, height): (usize, usize),
 ) -> Result<Vec<String>, Failure> {
@@ -128,7 +128,7 @@ async fn look(
     Ok(Screen { flows: &seen.flows, nodes: &nodes, cluster: &cluster, activity: &activity }.lines(width, height))
 }
 
-impl Seen {
+impl LastResponses {
     /// Reads what has changed, so that little goes over a slow line; now and then everything.
     async fn read(&mut self, client: &Client) -> Result<(), Failure> {
         let began = Instant::now();

@@ -11,7 +11,7 @@ use toml::{
 use super::RawConfig;
 use crate::documents::{
     diagnosis,
-    location::{Fault, Spot},
+    location::{Fault, LineColumn},
     tree::{Key, Node, Value},
 };
 
@@ -53,11 +53,11 @@ impl<'t> Lines<'t> {
         Lines { text, starts }
     }
 
-    fn spot(&self, range: Range<usize>) -> Spot {
+    fn spot(&self, range: Range<usize>) -> LineColumn {
         let line = self.starts.partition_point(|start| *start <= range.start);
         let count = |range: Range<usize>| self.text.get(range).map_or(0, |part| part.chars().count());
         let column = count(self.starts[line - 1]..range.start) + 1;
-        Spot { line, column, width: count(range).max(1) }
+        LineColumn { line, column, width: count(range).max(1) }
     }
 
     fn table(&self, table: DeTable<'_>) -> Value {

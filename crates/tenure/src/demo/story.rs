@@ -39,39 +39,39 @@ const END: Duration = Duration::from_secs(4);
 
 /// The whole demo, in an existing directory.
 pub(super) async fn tell(args: &Args, dir: &Path) -> Result<ExitCode> {
-    let mut wish = Wish::new().into_diagnostic()?;
-    let mut stage = Stage::new(args, dir)?;
+    let mut interrupts = Interrupts::new().into_diagnostic()?;
+    let mut demo = Demo::new(args, dir)?;
     let server = tokio::select! {
-        server = stage.bring_up() => server?,
-        () = wish.stop() => {
-            stage.show.say("asked to stop before all feeds flowed");
+        server = demo.bring_up() => server?,
+        () = interrupts.stop() => {
+            demo.show.say("asked to stop before all feeds flowed");
             return Ok(ExitCode::FAILURE);
         }
     };
     let length = args.seconds.map_or(Duration::MAX, Duration::from_secs).saturating_sub(since_start(&server));
     tokio::select! {
-        failed = stage.acts(&server) => failed?,
+        failed = demo.acts(&server) => failed?,
         () = sleep(length) => {}
-        () = wish.stop() => stage.show.say("asked to stop"),
+        () = interrupts.stop() => demo.show.say("asked to stop"),
     }
     tokio::select! {
-        code = stage.close(&server) => code,
-        () = wish.stop() => {
-            stage.show.say("asked again: stopping without a balance");
+        code = demo.close(&server) => code,
+        () = interrupts.stop() => {
+            demo.show.say("asked again: stopping without a balance");
             Ok(ExitCode::FAILURE)
         }
     }
 }
 
 /// Ctrl-C and SIGTERM.
-struct Wish {
+struct Interrupts {
     interrupt: Signal,
     terminate: Signal,
 }
 
-impl Wish {
-    fn new() -> std::io::Result<Wish> {
-        Ok(Wish { interrupt: signal(SignalKind::interrupt())?, terminate: signal(SignalKind::terminate())? })
+impl Interrupts {
+    fn new() -> std::io::Result<Interrupts> {
+        Ok(Interrupts { interrupt: signal(SignalKind::interrupt())?, terminate: signal(SignalKind::terminate())? })
     }
 
     async fn stop(&mut self) {
@@ -87,7 +87,7 @@ fn since_start(server: &FeedServer) -> Duration {
 }
 
 /// Everything the acts share.
-struct Stage {
+struct Demo {
     args: Args,
     show: Show,
     fleet: Fleet,
@@ -96,10 +96,10 @@ struct Stage {
     killed: Vec<String>,
 }
 
-impl Stage {
-    fn new(args: &Args, dir: &Path) -> Result<Stage> {
+impl Demo {
+    fn new(args: &Args, dir: &Path) -> Result<Demo> {
         let program = std::env::current_exe().into_diagnostic().wrap_err("cannot find the tenure executable")?;
-        Ok(Stage {
+        Ok(Demo {
             args: args.clone(),
             show: Show::new(args.seconds.map(Duration::from_secs)),
             fleet: Fleet::new(&program, dir).into_diagnostic()?,

@@ -8,7 +8,7 @@ use serde::de::{
 };
 
 use super::{
-    location::{Fault, Spot, in_words},
+    location::{Fault, LineColumn, in_words},
     tree::{Key, Node, Value},
 };
 
@@ -23,7 +23,7 @@ pub(crate) fn read<T: DeserializeOwned>(node: &Node) -> Result<T, Fault> {
 /// An error that gets its spot from the innermost reader it passes.
 #[derive(Debug)]
 struct Trouble {
-    spot: Option<Spot>,
+    spot: Option<LineColumn>,
     message: String,
 }
 
@@ -32,7 +32,7 @@ impl Trouble {
         Trouble { spot: None, message: message.into() }
     }
 
-    fn at(self, spot: Spot) -> Trouble {
+    fn at(self, spot: LineColumn) -> Trouble {
         Trouble { spot: self.spot.or(Some(spot)), ..self }
     }
 }
@@ -270,7 +270,7 @@ impl<'de> MapAccess<'de> for Entries<'_> {
 /// A name out of several, with its options.
 struct Choice<'t> {
     name: &'t str,
-    spot: Spot,
+    spot: LineColumn,
     value: Option<&'t Node>,
 }
 

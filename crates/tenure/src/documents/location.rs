@@ -30,7 +30,7 @@ pub struct Mistake {
 
 /// A spot in a text, before it is known which file that is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Spot {
+pub(crate) struct LineColumn {
     pub(crate) line: usize,
     pub(crate) column: usize,
     pub(crate) width: usize,
@@ -39,11 +39,11 @@ pub(crate) struct Spot {
 /// What is wrong at a spot.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Fault {
-    pub(crate) spot: Spot,
+    pub(crate) spot: LineColumn,
     pub(crate) message: String,
 }
 
-impl Spot {
+impl LineColumn {
     pub(crate) fn place(self, file: &Arc<str>) -> TextLocation {
         TextLocation { file: file.clone(), line: self.line, column: self.column }
     }

@@ -12,10 +12,10 @@ pub(crate) struct Piece<'t> {
 }
 
 /// Line, column and message of what stopped the cutting.
-pub(crate) type Broken = (usize, usize, String);
+pub(crate) type SplitError = (usize, usize, String);
 
 /// Cuts a text that may be either.
-pub(crate) fn split(text: &str) -> (Vec<Piece<'_>>, Option<Broken>) {
+pub(crate) fn split(text: &str) -> (Vec<Piece<'_>>, Option<SplitError>) {
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     if is_json(text) { split_json(text) } else { (split_yaml(text), None) }
 }
@@ -53,7 +53,7 @@ fn is_empty_line(line: &str) -> bool {
 }
 
 /// JSON documents one after another (NDJSON is that), each of them an object or an array of them.
-pub(crate) fn split_json(text: &str) -> (Vec<Piece<'_>>, Option<Broken>) {
+pub(crate) fn split_json(text: &str) -> (Vec<Piece<'_>>, Option<SplitError>) {
     let mut pieces = Vec::new();
     let mut cursor = Cursor::new(text);
     let values = serde_json::Deserializer::from_str(text).into_iter::<&RawValue>();

@@ -24,7 +24,7 @@ use self::{
 };
 use super::{
     checked, diagnosis,
-    location::{Fault, Spot},
+    location::{Fault, LineColumn},
     tree::{Key, Node, Value},
 };
 
@@ -216,8 +216,8 @@ fn shape_of(scalar: &spec::Value, path: &[&str], secrets: &[String]) -> Result<S
     Ok(Shape::Slot(Slot { is_secret: secret.is_some(), pieces, place, sample: place::sample(path) }))
 }
 
-fn spot(part: usize) -> Spot {
-    Spot { line: part, column: 1, width: 1 }
+fn spot(part: usize) -> LineColumn {
+    LineColumn { line: part, column: 1, width: 1 }
 }
 
 /// A problem of the catalog, at that path of its template.

@@ -7,14 +7,14 @@ use serde::de::{Deserialize, Deserializer, Error, MapAccess, SeqAccess, Visitor}
 use serde_saphyr::{Location, Spanned};
 
 use super::{
-    location::{Fault, Spot},
+    location::{Fault, LineColumn},
     split::Piece,
 };
 
 /// A value and where it stood.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) struct Node {
-    pub(crate) spot: Spot,
+    pub(crate) spot: LineColumn,
     pub(crate) value: Value,
 }
 
@@ -35,7 +35,7 @@ pub(crate) enum Value {
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) struct Key {
     pub(crate) name: String,
-    pub(crate) spot: Spot,
+    pub(crate) spot: LineColumn,
 }
 
 impl Node {
@@ -49,7 +49,7 @@ impl Node {
 
     /// The spot that a path of keys such as `sink.postgres.columns.seq` means: the value if it is
     /// a single one, else its key; where the path leaves the tree, the last spot on it.
-    pub(crate) fn find(&self, path: &str) -> Spot {
+    pub(crate) fn find(&self, path: &str) -> LineColumn {
         let mut node = self;
         let mut spot = self.spot;
         let mut rest = path;
@@ -91,14 +91,14 @@ fn plain_words(message: &str) -> String {
 struct Shift<'p>(&'p Piece<'p>);
 
 impl Shift<'_> {
-    fn start(&self) -> Spot {
-        Spot { line: self.0.line, column: self.0.column, width: 1 }
+    fn start(&self) -> LineColumn {
+        LineColumn { line: self.0.line, column: self.0.column, width: 1 }
     }
 
-    fn spot(&self, at: &Location, width: usize) -> Spot {
+    fn spot(&self, at: &Location, width: usize) -> LineColumn {
         let (line, column) = (at.line().max(1) as usize, at.column().max(1) as usize);
         let column = if line == 1 { column + self.0.column - 1 } else { column };
-        Spot { line: line + self.0.line - 1, column, width }
+        LineColumn { line: line + self.0.line - 1, column, width }
     }
 
     fn node(&self, raw: Spanned<Raw>) -> Node {

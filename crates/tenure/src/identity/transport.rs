@@ -21,9 +21,9 @@ const TAKEN: u8 = 1;
 
 /// The way to other nodes of a cluster that has a secret: TLS around [`TcpTransport`].
 #[derive(Clone, Debug)]
-pub struct Shield(pub Arc<Identity>);
+pub struct TlsTransport(pub Arc<Identity>);
 
-impl Shield {
+impl TlsTransport {
     async fn call(&self, addr: &str) -> io::Result<Box<dyn Stream>> {
         let stream = TcpStream::connect(addr).await?;
         stream.set_nodelay(true)?;
@@ -85,7 +85,7 @@ fn in_words(error: io::Error, own_authority: bool) -> io::Error {
     io::Error::new(io::ErrorKind::PermissionDenied, format!("{why} ({error})"))
 }
 
-impl Transport for Shield {
+impl Transport for TlsTransport {
     fn connect<'a>(&'a self, addr: &'a str, purpose: LinkPurpose) -> BoxFuture<'a, io::Result<Box<dyn Stream>>> {
         Box::pin(async move {
             match self.call(addr).await {
@@ -148,9 +148,9 @@ mod tests {
     const OLD: &str = "0123456789abcdef0123456789abcdef";
     const NEW: &str = "fedcba9876543210fedcba9876543210";
 
-    fn shield(secrets: &str, open: bool) -> Shield {
+    fn shield(secrets: &str, open: bool) -> TlsTransport {
         let secrets = SecretSource::Variable(Secrets::parse(secrets).unwrap());
-        Shield(Identity::new("n", Vec::new(), &secrets, None, open).unwrap())
+        TlsTransport(Identity::new("n", Vec::new(), &secrets, None, open).unwrap())
     }
 
     /// Whether a word gets from one to the other, and what the caller is told if not.
@@ -219,7 +219,7 @@ mod tests {
             now: known,
             reminder: Reminder::default(),
         };
-        let stranger = Shield(Arc::new(stranger));
+        let stranger = TlsTransport(Arc::new(stranger));
         let refused = says(&stranger, &shield(OLD, false)).await.unwrap_err();
         assert!(refused.contains("another secret"), "{refused}");
     }

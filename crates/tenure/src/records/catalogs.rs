@@ -12,7 +12,7 @@ use tenure_store::Txn;
 
 use super::{
     as_seen, encode, join, keys, plans,
-    requests::{self, Seen},
+    requests::{self, FlowAsRead},
 };
 use crate::api::backend::{ApplyEffect, Refusal};
 
@@ -70,7 +70,7 @@ fn standing(state: &ClusterState, name: &CatalogName) -> Txn {
 pub fn commit(state: &ClusterState, commit: &CatalogCommit) -> Result<Txn, BadRow> {
     let CatalogCommit { office, owner, put, remove, sync } = commit;
     let mut txn = put_sync(state, &owner.catalog, sync.as_ref()).guard(plans::in_office(office));
-    let seen = |id: &FlowId| state.flows.get(id).map(|there| Seen::within(state, id, there));
+    let seen = |id: &FlowId| state.flows.get(id).map(|there| FlowAsRead::within(state, id, there));
     let mut write = |id: &FlowId, flow: Flow| join(&mut txn, &requests::put_flow(id, seen(id).map(|it| it.at), &flow));
     for document in put {
         let bad = |refusal: Refusal| BadRow { flow: Some(document.id.clone()), why: refusal.to_string() };
@@ -84,7 +84,7 @@ pub fn commit(state: &ClusterState, commit: &CatalogCommit) -> Result<Txn, BadRo
 }
 
 /// The record as a person's apply would leave it: what people have said of the flow stays.
-fn with_document(state: &ClusterState, seen: Option<Seen<'_>>, document: &Document) -> Result<Flow, Refusal> {
+fn with_document(state: &ClusterState, seen: Option<FlowAsRead<'_>>, document: &Document) -> Result<Flow, Refusal> {
     if let Some(unread) = unread(document, state.versions()) {
         return Err(Refusal::OlderNode(unread));
     }

@@ -19,7 +19,7 @@ const RECORD_MAX: usize = VALUE_MAX - 16 * 1024;
 
 /// A flow record as it was seen.
 #[derive(Clone, Copy, Debug)]
-pub struct Seen<'a> {
+pub struct FlowAsRead<'a> {
     /// What it says.
     pub flow: &'a Flow,
     /// When it was written.
@@ -32,12 +32,12 @@ pub struct Seen<'a> {
     pub fenced_before: FencedBefore,
 }
 
-impl<'a> Seen<'a> {
+impl<'a> FlowAsRead<'a> {
     /// A flow record of that revision, the verdict on the flow, and who has it.
-    pub fn new(flow: &'a Flow, at: Revision, verdict: Option<&StopRecord>, has: Option<&Assignment>) -> Seen<'a> {
+    pub fn new(flow: &'a Flow, at: Revision, verdict: Option<&StopRecord>, has: Option<&Assignment>) -> FlowAsRead<'a> {
         let answer = verdict.filter(|_| flow.desired.outcome().is_some_and(|outcome| answers(verdict, outcome, at)));
         let forced = answer.is_some_and(|verdict| verdict.forced);
-        Seen {
+        FlowAsRead {
             flow,
             at,
             at_rest: answer.is_some() && !forced,
@@ -48,15 +48,15 @@ impl<'a> Seen<'a> {
 
     /// The same, by a cluster state. A verdict that it does not show yet is no loss, because the less is taken for
     /// settled.
-    pub fn within(state: &ClusterState, id: &FlowId, there: &'a Stored<Arc<Flow>>) -> Seen<'a> {
+    pub fn within(state: &ClusterState, id: &FlowId, there: &'a Stored<Arc<Flow>>) -> FlowAsRead<'a> {
         let verdict = state.stop_records.get(id).map(|verdict| &verdict.value);
-        Seen::new(&there.value, there.modified, verdict, state.assignments.get(id).map(|a| &*a.value))
+        FlowAsRead::new(&there.value, there.modified, verdict, state.assignments.get(id).map(|a| &*a.value))
     }
 }
 
 /// What applying a document to what is there would write; none if it is the same already.
-pub fn applied(seen: Option<Seen<'_>>, document: &Document) -> Result<Option<(ApplyEffect, Flow)>, Refusal> {
-    let Some(seen @ Seen { flow: there, at_rest, .. }) = seen else {
+pub fn applied(seen: Option<FlowAsRead<'_>>, document: &Document) -> Result<Option<(ApplyEffect, Flow)>, Refusal> {
+    let Some(seen @ FlowAsRead { flow: there, at_rest, .. }) = seen else {
         return Ok(Some((ApplyEffect::Created, Flow::new(document.clone()))));
     };
     if there.transfer.is_some() {
@@ -81,8 +81,8 @@ pub fn applied(seen: Option<Seen<'_>>, document: &Document) -> Result<Option<(Ap
 }
 
 /// What a holder may still be acting by, once the document is `next`.
-fn former_documents(seen: Seen<'_>, next: &Document) -> Result<Vec<FormerDocument>, Refusal> {
-    let Seen { flow: there, at, fenced_before, .. } = seen;
+fn former_documents(seen: FlowAsRead<'_>, next: &Document) -> Result<Vec<FormerDocument>, Refusal> {
+    let FlowAsRead { flow: there, at, fenced_before, .. } = seen;
     let mut former_documents = there.former_documents.clone();
     former_documents.retain(|form| form.until >= fenced_before.before);
     former_documents.retain(|form| !acts_alike(&form.document, &there.document));
@@ -117,7 +117,7 @@ fn fresh_origin(there: &Flow, lineage: u64, now: Revision) -> u64 {
 /// `now` a revision of the cluster state.
 pub fn changed(
     id: &FlowId,
-    seen: Seen<'_>,
+    seen: FlowAsRead<'_>,
     change: &FlowChange,
     lineage: u64,
     now: Revision,
@@ -180,13 +180,13 @@ pub fn forgotten(there: &Flow, force: bool) -> Flow {
 }
 
 /// True while a stop is under way that was asked for with force.
-fn is_being_forced(seen: Seen<'_>) -> bool {
+fn is_being_forced(seen: FlowAsRead<'_>) -> bool {
     seen.flow.force && seen.flow.desired != Desired::Run && !seen.forced
 }
 
 /// A stop that is under way keeps the force it was asked with. One that was answered by force does not
 /// answer a request that asks without.
-fn stopped(seen: Seen<'_>, desired: Desired, force: bool) -> Option<Flow> {
+fn stopped(seen: FlowAsRead<'_>, desired: Desired, force: bool) -> Option<Flow> {
     let there = seen.flow;
     let force = force || is_being_forced(seen);
     let is_so = there.desired == desired && there.force == force;
@@ -226,8 +226,8 @@ mod tests {
     const ONE: &str = r#"{"sqlite": {"path": "x.db", "table": "t"}}"#;
     const OTHER: &str = r#"{"sqlite": {"path": "y.db", "table": "t"}}"#;
 
-    fn running(flow: &Flow) -> Seen<'_> {
-        Seen { flow, at: Revision(7), at_rest: false, forced: false, fenced_before: FencedBefore::default() }
+    fn running(flow: &Flow) -> FlowAsRead<'_> {
+        FlowAsRead { flow, at: Revision(7), at_rest: false, forced: false, fenced_before: FencedBefore::default() }
     }
 
     fn apply(there: &Flow, sink: &str) -> Flow {
@@ -266,7 +266,7 @@ mod tests {
         assert_eq!(suspended.former_documents, moved.former_documents);
         let id = FlowId::new("a").unwrap();
         let resumed = |at_rest| {
-            changed(&id, Seen { at_rest, ..running(&suspended) }, &FlowChange::Resume, 0, Revision(12))
+            changed(&id, FlowAsRead { at_rest, ..running(&suspended) }, &FlowChange::Resume, 0, Revision(12))
                 .unwrap()
                 .unwrap()
                 .former_documents
@@ -297,7 +297,7 @@ mod tests {
             matches!(&refused, Err(Refusal::NotNow(why)) if why.contains("suspend and resume it first")),
             "{refused:?}"
         );
-        assert!(applied(Some(Seen { at_rest: true, ..running(&many) }), &flow(OTHER).document).is_ok());
+        assert!(applied(Some(FlowAsRead { at_rest: true, ..running(&many) }), &flow(OTHER).document).is_ok());
     }
 
     #[test]
@@ -320,15 +320,15 @@ mod tests {
             let outcome = tenure_core::record::Outcome::Suspended;
             StopRecord { outcome, generation: Revision(7), token, forced }
         };
-        assert!(Seen::new(&suspended, Revision(7), Some(&verdict(false)), None).at_rest);
-        assert!(!Seen::new(&suspended, Revision(7), Some(&verdict(true)), None).at_rest);
-        assert!(!Seen::new(&suspended, Revision(8), Some(&verdict(false)), None).at_rest, "it was changed since");
+        assert!(FlowAsRead::new(&suspended, Revision(7), Some(&verdict(false)), None).at_rest);
+        assert!(!FlowAsRead::new(&suspended, Revision(7), Some(&verdict(true)), None).at_rest);
+        assert!(!FlowAsRead::new(&suspended, Revision(8), Some(&verdict(false)), None).at_rest, "it was changed since");
     }
 
     #[test]
     fn a_stop_that_was_answered_by_force_does_not_answer_a_request_that_asks_without() {
         let forced = change(&flow(ONE), &FlowChange::Suspend { force: true }).unwrap().unwrap();
-        let answered = Seen { forced: true, ..running(&forced) };
+        let answered = FlowAsRead { forced: true, ..running(&forced) };
         let id = FlowId::new("a").unwrap();
         let asked = |change| changed(&id, answered, &change, 0, Revision(9)).unwrap();
         assert_eq!(asked(FlowChange::Suspend { force: true }), None);
@@ -341,7 +341,7 @@ mod tests {
     fn what_is_known_to_be_over_is_not_remembered() {
         let moved = apply(&flow(ONE), OTHER);
         let fenced_before = FencedBefore { before: Revision(8), alone: true };
-        let seen = Seen { at: Revision(9), fenced_before, ..running(&moved) };
+        let seen = FlowAsRead { at: Revision(9), fenced_before, ..running(&moved) };
         let third = ONE.replace("x.db", "z.db");
         let (_, third) = applied(Some(seen), &flow(&third).document).unwrap().unwrap();
         assert_eq!(third.former_documents, [FormerDocument { document: flow(OTHER).document, until: Revision(9) }]);

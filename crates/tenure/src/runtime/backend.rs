@@ -270,7 +270,7 @@ impl ServerBackend {
                     return Err(Refusal::Owned(catalog.clone()));
                 }
                 let now = there.modified.max(snapshot.revision());
-                let seen = requests::Seen::within(snapshot.records(), id, &there);
+                let seen = requests::FlowAsRead::within(snapshot.records(), id, &there);
                 let lineage = snapshot.records().cluster.as_ref().map_or(0, |cluster| cluster.value.lineage);
                 let changed = requests::changed(id, seen, change, lineage, now)?;
                 if let FlowChange::Move { to } = change {
@@ -356,7 +356,7 @@ fn plan_apply(
         return settled(Err(Refusal::Transfer));
     }
     let cluster_state = snapshot.records();
-    let seen = there.map(|there| requests::Seen::within(cluster_state, &spec.id, there));
+    let seen = there.map(|there| requests::FlowAsRead::within(cluster_state, &spec.id, there));
     match requests::applied(seen, spec.document()) {
         Err(refusal) => settled(Err(refusal)),
         // It is the same only while the record is as seen: that is judged with the others' commit.

@@ -51,14 +51,14 @@ impl Leaving {
     }
 
     /// Asks the store; if it does not answer, nobody can be counted on.
-    async fn heirs(&self) -> Heirs {
+    async fn heirs(&self) -> Successors {
         let asked = self.store.read(vec![keys::NODES.into(), keys::CORDONS.into()]);
-        let Some(Ok(snapshot)) = self.world().within(HEIRS_PATIENCE, asked).await else { return Heirs::default() };
+        let Some(Ok(snapshot)) = self.world().within(HEIRS_PATIENCE, asked).await else { return Successors::default() };
         let mut cluster_state = ClusterState::default();
         snapshot.entries.iter().filter_map(decode_watch::fact).for_each(|fact| cluster_state.absorb(fact));
         let is_there = |node: &Node| !node.leaving && !node.suspected;
         let others = || cluster_state.nodes.iter().filter(|(name, node)| **name != self.me && is_there(&node.value));
-        Heirs {
+        Successors {
             server: others().any(|(_, node)| node.value.peer.is_some()),
             holder: others().any(|(name, node)| node.value.runs_flows && cluster_state.cordon(name).is_none()),
         }
@@ -71,7 +71,7 @@ impl Leaving {
 
 /// Who could take over what a leaving node has.
 #[derive(Clone, Copy, Default)]
-struct Heirs {
+struct Successors {
     /// Another server, which could coordinate.
     server: bool,
     /// Another node that takes flows.

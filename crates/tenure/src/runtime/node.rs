@@ -22,7 +22,7 @@ use tracing::{debug, error, info, warn};
 use super::{
     critical_task::{self, Process},
     inbox,
-    outbox::{self, Letter},
+    outbox::{self, FlowWrite},
     pipelines::Pipelines,
     reporter::Reporter,
     stderr,
@@ -164,7 +164,7 @@ struct Shell {
     store: Arc<dyn Store>,
     pipelines: Pipelines,
     to_node: mpsc::UnboundedSender<Input>,
-    letters: mpsc::UnboundedSender<Letter>,
+    letters: mpsc::UnboundedSender<FlowWrite>,
     inbox: inbox::Handle,
     reporter: Reporter,
     validity: Validity,
@@ -246,27 +246,27 @@ impl Shell {
             Effect::HandOver(flow, order, revision, fenced_before) => {
                 let txn = handover::hand_over(&flow, &order, revision, fenced_before);
                 let txn = txn.unwrap_or_else(|| handover::release(&flow, &order, revision, fenced_before));
-                self.post(Letter { flow, revision, txn, target: handover::target_key(&order) });
+                self.post(FlowWrite { flow, revision, txn, target: handover::target_key(&order) });
             }
             Effect::Release(flow, order, revision, fenced_before) => {
                 let txn = handover::release(&flow, &order, revision, fenced_before);
-                self.post(Letter { flow, revision, txn, target: None });
+                self.post(FlowWrite { flow, revision, txn, target: None });
             }
             Effect::Outgrow(flow, order, revision, fenced_before, stored) => {
                 let txn = handover::release(&flow, &order, revision, fenced_before);
-                self.outgrow(Letter { flow, revision, txn, target: None }, stored);
+                self.outgrow(FlowWrite { flow, revision, txn, target: None }, stored);
             }
             Effect::Note(flow, order, revision, fenced_before) => {
                 let txn = handover::note(&flow, &order, revision, fenced_before);
-                self.post(Letter { flow, revision, txn, target: None });
+                self.post(FlowWrite { flow, revision, txn, target: None });
             }
             Effect::Complete(flow, order, revision) => {
                 let txn = handover::complete(&flow, &order, revision);
-                self.post(Letter { flow, revision, txn, target: None });
+                self.post(FlowWrite { flow, revision, txn, target: None });
             }
             Effect::Conclude { flow, outcome, token, forced, order, revision } => {
                 let txn = handover::conclude(&flow, &order, revision, outcome, token, forced);
-                self.post(Letter { flow, revision, txn, target: None });
+                self.post(FlowWrite { flow, revision, txn, target: None });
             }
             Effect::Look(flows) => self.look(flows),
             Effect::MarkLeaving(session) => self.mark_leaving(session),
@@ -286,7 +286,7 @@ impl Shell {
         drop(self.to_node.send(input));
     }
 
-    fn post(&self, letter: Letter) {
+    fn post(&self, letter: FlowWrite) {
         drop(self.letters.send(letter));
     }
 
@@ -402,7 +402,7 @@ impl Shell {
     // --- flows ---------------------------------------------------------------------------------
 
     /// The lineage first: the next owner's token is made of it as soon as the flow is let go.
-    fn outgrow(&self, letter: Letter, stored: Token) {
+    fn outgrow(&self, letter: FlowWrite, stored: Token) {
         let (store, letters, to_node) = (Arc::clone(&self.store), self.letters.clone(), self.to_node.clone());
         let world: Arc<dyn World> = self.world.clone();
         self.world.spawn(Box::pin(async move {

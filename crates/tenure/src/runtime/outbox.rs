@@ -19,7 +19,7 @@ use crate::records::join;
 
 /// One flow's write.
 #[derive(Debug, Clone)]
-pub struct Letter {
+pub struct FlowWrite {
     /// Which flow.
     pub flow: FlowId,
     /// The revision of the order it carries out.
@@ -39,11 +39,11 @@ const COMMIT_PATIENCE: Duration = Duration::from_secs(3);
 pub async fn run(
     world: Arc<dyn World>,
     store: Arc<dyn Store>,
-    mut letters: mpsc::UnboundedReceiver<Letter>,
+    mut letters: mpsc::UnboundedReceiver<FlowWrite>,
     answer: impl Fn(FlowId, Revision, CommitResult) + Clone,
 ) {
     let mut under_way = FuturesUnordered::new();
-    let mut waiting: Vec<Letter> = Vec::new();
+    let mut waiting: Vec<FlowWrite> = Vec::new();
     loop {
         tokio::select! {
             biased;
@@ -67,16 +67,16 @@ pub async fn run(
 }
 
 /// A flow's newer letter replaces an older one that still waits: the node has given that up.
-fn drop_superseded(waiting: &mut Vec<Letter>) {
+fn drop_superseded(waiting: &mut Vec<FlowWrite>) {
     let mut seen = HashSet::new();
-    let mut newest_first: Vec<Letter> =
+    let mut newest_first: Vec<FlowWrite> =
         waiting.drain(..).rev().filter(|letter| seen.insert(letter.flow.clone())).collect();
     newest_first.reverse();
     *waiting = newest_first;
 }
 
 /// As many letters as fit into one commit.
-fn take_envelope(waiting: &mut Vec<Letter>) -> Vec<Letter> {
+fn take_envelope(waiting: &mut Vec<FlowWrite>) -> Vec<FlowWrite> {
     let mut all = Txn::new();
     let mut count = 0;
     for letter in waiting.iter() {
@@ -92,7 +92,7 @@ fn take_envelope(waiting: &mut Vec<Letter>) -> Vec<Letter> {
 async fn send(
     world: Arc<dyn World>,
     store: Arc<dyn Store>,
-    mut envelope: Vec<Letter>,
+    mut envelope: Vec<FlowWrite>,
     answer: impl Fn(FlowId, Revision, CommitResult),
 ) {
     while !envelope.is_empty() {
@@ -113,7 +113,7 @@ async fn send(
     }
 }
 
-fn joined(envelope: &[Letter]) -> Txn {
+fn joined(envelope: &[FlowWrite]) -> Txn {
     let mut all = Txn::new();
     envelope.iter().for_each(|letter| join(&mut all, &letter.txn));
     all
@@ -124,7 +124,7 @@ async fn commit(world: &dyn World, store: &dyn Store, txn: Txn) -> Committed {
     answered.unwrap_or_else(|| Committed::Unknown("no answer in time".to_owned()))
 }
 
-fn judge(letter: &Letter, committed: &Committed) -> CommitResult {
+fn judge(letter: &FlowWrite, committed: &Committed) -> CommitResult {
     match committed {
         Committed::Done(_) => CommitResult::Done,
         Committed::Refused(Guard::CreatedAt(key, _)) if letter.target.as_ref() == Some(key) => CommitResult::TargetGone,

@@ -58,7 +58,7 @@ pub struct Reporter {
     swept_at: Moment,
     dirty: BTreeSet<FlowId>,
     troubled: HashMap<FlowId, Code>,
-    aside: HashMap<FlowId, Aside>,
+    aside: HashMap<FlowId, RejectedTally>,
     seen: HashMap<FlowId, LastCounters>,
 }
 
@@ -66,7 +66,7 @@ pub struct Reporter {
 const ASIDE_SHOWN: Duration = Duration::from_secs(60);
 
 /// A flow's bad records, as far as this grant has met them.
-struct Aside {
+struct RejectedTally {
     count: u64,
     last: Moment,
 }
@@ -174,7 +174,7 @@ impl Reporter {
             let shown = self.aside.get(flow).map_or(0, |aside| aside.count);
             if rejected != shown {
                 self.dirty.insert(flow.clone());
-                self.aside.insert(flow.clone(), Aside { count: rejected, last: now });
+                self.aside.insert(flow.clone(), RejectedTally { count: rejected, last: now });
             }
             let code = trouble.map(|reason| reason.code);
             if code != self.troubled.get(flow).copied() {

@@ -8,7 +8,7 @@ use super::{
     fence::{self, Fence, Fences, Rank},
     finding::Finding,
     roster::{self, KnownCluster},
-    rows::{Aside, CheckedRows, Tallies, Tally},
+    rows::{CheckedRows, RejectedRecords, Tallies, Tally},
     target::{CheckedSink, CheckedTable},
 };
 
@@ -23,7 +23,7 @@ pub struct SinkFacts {
     /// Seconds since each fence row was last changed, by the database's clock.
     pub idle: BTreeMap<String, i64>,
     /// What was kept aside, by flow.
-    pub aside: BTreeMap<String, Aside>,
+    pub aside: BTreeMap<String, RejectedRecords>,
     /// The rows of each of the target's tables, in their order; none if there is no such table.
     pub tables: Vec<Option<Tallies>>,
 }

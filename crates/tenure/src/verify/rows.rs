@@ -12,7 +12,7 @@ use super::{
     target::{CheckedTable, DocumentedFlow},
 };
 
-pub use rejected::{Aside, number_aside};
+pub use rejected::{RejectedRecords, number_aside};
 pub use tally::{Run, Tallies, Tally};
 
 /// A table's rows beside the fence rows.
@@ -24,7 +24,7 @@ pub struct CheckedRows<'a> {
     /// All fence rows of the sink, read at the same moment.
     pub fences: &'a Fences,
     /// What was kept aside, by flow.
-    pub aside: &'a BTreeMap<String, Aside>,
+    pub aside: &'a BTreeMap<String, RejectedRecords>,
     /// What the fences' positions are about, by flow: see [`super::moment::SinkFacts::about`].
     pub about: &'a BTreeMap<String, String>,
     /// Other flows than the table's own have a fence row here and may have written into it, too.
@@ -75,14 +75,14 @@ impl<'a> CheckedRows<'a> {
 
     fn judge_group(&self, group: Option<&str>, tally: &Tally) -> Vec<Finding> {
         let Some(flow) = self.flow_of(group) else {
-            let found = self.numbers(None, None, tally, &Aside::default());
+            let found = self.numbers(None, None, tally, &RejectedRecords::default());
             let named = |finding: Finding| match group {
                 Some(group) => finding.of(group),
                 None => finding,
             };
             return found.into_iter().map(named).chain(self.nobodys(group, tally)).collect();
         };
-        let none = Aside::default();
+        let none = RejectedRecords::default();
         let aside = self.aside.get(flow).unwrap_or(&none);
         let fence = self.fences.get(flow);
         let mut findings = self.numbers(self.table.known(flow), fence, tally, aside);
@@ -141,7 +141,7 @@ impl<'a> CheckedRows<'a> {
         known: Option<&DocumentedFlow>,
         fence: Option<&Fence>,
         tally: &Tally,
-        aside: &Aside,
+        aside: &RejectedRecords,
     ) -> Vec<Finding> {
         let CheckedTable { name, sequence: Some(sequence), per, flows } = self.table else { return Vec::new() };
         // Several flows' numbers in one heap say nothing.
@@ -183,7 +183,7 @@ fn repetitions(place: &str, fence: Option<&Fence>, tally: &Tally, excuse: Option
     Some(Finding::violation("duplicate", place, what, remedy).unless(again.or(excuse)))
 }
 
-fn holes(place: &str, tally: &Tally, aside: &Aside, excuse: Option<&str>) -> Vec<Finding> {
+fn holes(place: &str, tally: &Tally, aside: &RejectedRecords, excuse: Option<&str>) -> Vec<Finding> {
     if tally.missing == 0 {
         return Vec::new();
     }

@@ -36,7 +36,7 @@ struct Watched<'t> {
 
 /// What one look at all sinks told.
 #[derive(Serialize)]
-struct Look {
+struct Sample {
     after_seconds: f64,
     flows: usize,
     #[serde(flatten)]
@@ -100,9 +100,9 @@ pub(super) async fn watch(
     failures.end()
 }
 
-async fn look(how: &Verify, all: &mut [Watched<'_>], start: Instant) -> Look {
+async fn look(how: &Verify, all: &mut [Watched<'_>], start: Instant) -> Sample {
     let mut look =
-        Look { after_seconds: 0.0, flows: 0, progress: Progress::default(), unreachable: vec![], findings: vec![] };
+        Sample { after_seconds: 0.0, flows: 0, progress: Progress::default(), unreachable: vec![], findings: vec![] };
     for watched in all {
         match watched.look(how).await {
             Ok((progress, findings)) => {
@@ -143,7 +143,7 @@ impl Watched<'_> {
     }
 }
 
-fn tell(format: Format, look: &Look, number: usize, span: Duration) -> Result<(), Failure> {
+fn tell(format: Format, look: &Sample, number: usize, span: Duration) -> Result<(), Failure> {
     match format {
         Format::Json => return Ok(()),
         Format::Ndjson => return show::json(format, look),
@@ -166,7 +166,7 @@ fn tell(format: Format, look: &Look, number: usize, span: Duration) -> Result<()
 }
 
 impl Sum {
-    fn add(&mut self, look: Look) {
+    fn add(&mut self, look: Sample) {
         self.looks += 1;
         self.failed += usize::from(!look.unreachable.is_empty());
         self.flows = self.flows.max(look.flows);

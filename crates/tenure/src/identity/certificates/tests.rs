@@ -14,7 +14,7 @@ use crate::identity::{
     Identity,
     authority::{client_of_members, client_of_nobody},
     secret::{SecretSource, Secrets},
-    transport::{Shield, accept},
+    transport::{TlsTransport, accept},
 };
 
 const SECRET: &str = "0123456789abcdef0123456789abcdef";
@@ -61,10 +61,10 @@ fn identity(files: Option<Files>) -> Arc<Identity> {
 
 /// What the caller is told, if it is refused.
 async fn meet(caller: Option<Files>, server: Option<Files>) -> Option<String> {
-    let mut gate = Shield(identity(server)).listen("127.0.0.1:0").await.unwrap();
+    let mut gate = TlsTransport(identity(server)).listen("127.0.0.1:0").await.unwrap();
     let addr = gate.addr().unwrap().to_string();
     let serving = tokio::spawn(async move { gate.accept().await.map(drop) });
-    let called = Shield(identity(caller)).connect(&addr, LinkPurpose::Store).await;
+    let called = TlsTransport(identity(caller)).connect(&addr, LinkPurpose::Store).await;
     serving.abort();
     called.err().map(|error| error.to_string())
 }
@@ -80,7 +80,7 @@ async fn nodes_of_a_company_know_each_other_and_not_what_else_it_signed() {
     }
 
     // With the certificate of a web server.
-    let gate = Shield(identity(node("b"))).listen("127.0.0.1:0").await.unwrap();
+    let gate = TlsTransport(identity(node("b"))).listen("127.0.0.1:0").await.unwrap();
     let web = company.signed(&["www.example.com"], true);
     let mut stranger = ClientConfig::clone(&identity(node("a")).now().ends.client);
     let [cert, key] = [web.cert.to_str().unwrap(), web.key.to_str().unwrap()];

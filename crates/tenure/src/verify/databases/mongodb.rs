@@ -15,7 +15,7 @@ use super::{
     super::{
         fence::{Fence, Fences, Rank, TABLE},
         moment::{SinkFacts, wants_aside},
-        rows::{Aside, Run, Tallies, number_aside},
+        rows::{RejectedRecords, Run, Tallies, number_aside},
         target::{CheckedSink, CheckedTable},
     },
     Trouble, questions,
@@ -57,7 +57,7 @@ impl OpenMongoDb {
         let is_cut = doc! { "$toInt": { "$gt": ["$length", { "$binarySize": "$raw" }] } };
         let count = doc! { "$group": { "_id": "$flow", "count": { "$sum": 1 }, "cut": { "$sum": is_cut } } };
         let counted = |it: Document| {
-            let aside = Aside { count: whole(&it, "count"), cut: whole(&it, "cut"), numbers: Vec::new() };
+            let aside = RejectedRecords { count: whole(&it, "count"), cut: whole(&it, "cut"), numbers: Vec::new() };
             facts.aside.insert(text(&it, "_id").unwrap_or_default(), aside);
         };
         snapshot.each(REJECTED, vec![count], counted).await?;

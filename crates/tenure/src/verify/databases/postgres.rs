@@ -16,7 +16,7 @@ use super::{
         fence::{Fence, Fences, Rank, TABLE},
         finding::Finding,
         moment::{SinkFacts, wants_aside},
-        rows::{Aside, Tallies, number_aside},
+        rows::{RejectedRecords, Tallies, number_aside},
         target::{CheckedSink, CheckedTable},
         trail::{AUDIT, Trail, TrailEntry, TrailSummary},
     },
@@ -96,13 +96,13 @@ impl OpenServer {
         Ok(SinkFacts { fences: Some(fences), ..facts })
     }
 
-    async fn aside(&self) -> Result<BTreeMap<String, Aside>, Trouble> {
+    async fn aside(&self) -> Result<BTreeMap<String, RejectedRecords>, Trouble> {
         if self.columns("tenure_rejected").await?.is_empty() {
             return Ok(BTreeMap::new());
         }
         let mut aside = BTreeMap::new();
         for row in self.query(questions::ASIDE, &[]).await? {
-            let counted = Aside { count: self.cell(&row, 1)?, cut: self.cell(&row, 2)?, numbers: Vec::new() };
+            let counted = RejectedRecords { count: self.cell(&row, 1)?, cut: self.cell(&row, 2)?, numbers: Vec::new() };
             aside.insert(self.cell(&row, 0)?, counted);
         }
         Ok(aside)

@@ -10,7 +10,7 @@ use super::{
         fence::{Fence, Fences, Rank},
         finding::Finding,
         moment::{SinkFacts, wants_aside},
-        rows::{Aside, Tallies, number_aside},
+        rows::{RejectedRecords, Tallies, number_aside},
         target::{CheckedSink, CheckedTable},
         trail::{AUDIT, Trail, TrailEntry, TrailSummary},
     },
@@ -206,12 +206,14 @@ fn columns(db: &Connection, table: &str) -> rusqlite::Result<Vec<String>> {
     query.query_map([table], |row| row.get(0))?.collect()
 }
 
-fn aside(db: &Connection) -> rusqlite::Result<BTreeMap<String, Aside>> {
+fn aside(db: &Connection) -> rusqlite::Result<BTreeMap<String, RejectedRecords>> {
     if columns(db, "tenure_rejected")?.is_empty() {
         return Ok(BTreeMap::new());
     }
     let mut query = db.prepare(questions::ASIDE)?;
-    let one = |row: &Row<'_>| Ok((row.get(0)?, Aside { count: row.get(1)?, cut: row.get(2)?, numbers: Vec::new() }));
+    let one = |row: &Row<'_>| {
+        Ok((row.get(0)?, RejectedRecords { count: row.get(1)?, cut: row.get(2)?, numbers: Vec::new() }))
+    };
     query.query_map([], one)?.collect()
 }
 

@@ -8,7 +8,7 @@ use super::{
         finding::{Finding, some_of},
         target::{DocumentedFlow, Sequence},
     },
-    Aside, CheckedRows, Tally,
+    CheckedRows, RejectedRecords, Tally,
 };
 
 const LOST: &str = "rows were deleted, or the table was restored without its fence row";
@@ -43,7 +43,7 @@ impl<'a> CheckedRows<'a> {
 
     /// The position of the last row is the fence's. The position of a flow that has no document for this
     /// table may be one in another table.
-    pub(super) fn beside_fence(&self, flow: &str, tally: &Tally, aside: &Aside) -> Option<Finding> {
+    pub(super) fn beside_fence(&self, flow: &str, tally: &Tally, aside: &RejectedRecords) -> Option<Finding> {
         let known = self.table.known(flow)?;
         let ((sequence, end), (_, last)) = self.end(known)?.ok().zip(tally.span)?;
         let place = format!("{}.{}", self.table.name, sequence.column);

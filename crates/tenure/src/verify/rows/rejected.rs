@@ -14,7 +14,7 @@ const MAY_MAKE_WAY: i64 = 1_000;
 
 /// A flow's records in `tenure_rejected`.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Aside {
+pub struct RejectedRecords {
     /// How many are there; the oldest may have made way.
     pub count: i64,
     /// Of how many the end was cut off, so that nobody can read them.
@@ -23,7 +23,7 @@ pub struct Aside {
     pub numbers: Vec<i64>,
 }
 
-impl Aside {
+impl RejectedRecords {
     /// True if the record of this position may be among them. A record that cannot be read at all moves
     /// no position, so it is one whose row the table refused; and of that only a cut one hides its number.
     pub(super) fn may_hold(&self, position: i64) -> bool {

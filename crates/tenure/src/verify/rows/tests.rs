@@ -53,19 +53,19 @@ fn at(position: i64) -> Fences {
     [("f".to_owned(), Fence { position: Some(position.to_string()), ..fence("f", 1, 3) })].into()
 }
 
-fn judged(table: &CheckedTable, numbers: &[i64], fences: &Fences, aside: Aside) -> Vec<Finding> {
+fn judged(table: &CheckedTable, numbers: &[i64], fences: &Fences, aside: RejectedRecords) -> Vec<Finding> {
     let tallies = [(None, tally(numbers))].into();
     let aside = [("f".to_owned(), aside)].into();
     CheckedRows { table, tallies: &tallies, fences, aside: &aside, strangers: false, about: &UNTOLD }.judge()
 }
 
-fn found(numbers: &[i64], fences: &Fences, aside: Aside) -> Vec<(&'static str, bool, String)> {
+fn found(numbers: &[i64], fences: &Fences, aside: RejectedRecords) -> Vec<(&'static str, bool, String)> {
     let all = judged(&table(None, &["f"]), numbers, fences, aside);
     all.into_iter().map(|f| (f.code, f.is_violation(), f.what)).collect()
 }
 
-fn kept(count: i64, numbers: &[i64]) -> Aside {
-    Aside { count, cut: 0, numbers: numbers.to_vec() }
+fn kept(count: i64, numbers: &[i64]) -> RejectedRecords {
+    RejectedRecords { count, cut: 0, numbers: numbers.to_vec() }
 }
 
 #[test]
@@ -127,12 +127,12 @@ fn rows_that_end_before_the_fence_are_a_violation_unless_the_last_was_kept_aside
     assert_eq!(found(&[1, 2], &at(3), kept(0, &[])), [("short_of_the_fence", true, what)]);
     assert_eq!(found(&[1, 2], &at(3), kept(1, &[3])), []);
     assert!(found(&[1, 2], &at(3), kept(1, &[]))[0].1, "what nobody can read moves no position");
-    assert!(!found(&[1, 2], &at(3), Aside { cut: 1, ..kept(1, &[]) })[0].1, "a refused row may be cut");
+    assert!(!found(&[1, 2], &at(3), RejectedRecords { cut: 1, ..kept(1, &[]) })[0].1, "a refused row may be cut");
 }
 
 #[test]
 fn a_lost_tail_takes_as_many_records_aside_as_it_has_numbers() {
-    let is_violation = |end: i64, aside: Aside| {
+    let is_violation = |end: i64, aside: RejectedRecords| {
         let said = found(&[1, 2], &at(end), aside);
         said.iter().any(|(code, violation, _)| *code == "short_of_the_fence" && *violation)
     };
@@ -159,7 +159,13 @@ fn where_numbers_need_not_follow_each_other_only_the_last_must_be_aside() {
 }
 
 /// What is found if these groups are all the rows there are, and flow `f` has that position.
-fn left(table: &CheckedTable, groups: &[&str], position: &str, aside: Aside, about: Option<&str>) -> Vec<Finding> {
+fn left(
+    table: &CheckedTable,
+    groups: &[&str],
+    position: &str,
+    aside: RejectedRecords,
+    about: Option<&str>,
+) -> Vec<Finding> {
     let tallies = groups.iter().map(|group| (Some((*group).to_owned()), tally(&[1]))).collect();
     let mut fences = at(0);
     fences.get_mut("f").unwrap().position = Some(position.to_owned());
