@@ -19,7 +19,7 @@ use tenure_sim::{
 
 use crate::{
     machine::Lives,
-    sink::{Change, Durable},
+    sink::{Durable, FenceChange},
 };
 
 /// So many violations of one rule are told; the rest is counted.
@@ -84,7 +84,7 @@ pub(crate) fn name_holders(lines: &mut [(Time, Event)]) {
 }
 
 /// From when on each position of each flow was durable.
-pub(crate) fn durable(changes: &[Change]) -> Durable {
+pub(crate) fn durable(changes: &[FenceChange]) -> Durable {
     let mut durable = Durable::new();
     for change in changes {
         if let (Event::Committed { flow, token, seq, .. }, Some(position)) = (&change.event, change.position) {

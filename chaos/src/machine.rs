@@ -166,7 +166,7 @@ impl Excuses {
 }
 
 /// What a look at a machine showed.
-pub(crate) enum Seen {
+pub(crate) enum MachineStatus {
     /// Nothing new.
     Nothing,
     /// Its process has ended by itself; the excuse, if there is one.
@@ -276,17 +276,17 @@ impl Machine {
     }
 
     /// Looks at its process.
-    pub(crate) fn look(&self, again: Instant) -> io::Result<Seen> {
+    pub(crate) fn look(&self, again: Instant) -> io::Result<MachineStatus> {
         let mut life = lock(&self.life);
         let now = Instant::now();
         let (excuses, has_served) = (life.excuses, life.started.is_none());
         let Some((pid, process)) = &mut life.process else {
             let due = life.start_at.is_some_and(|at| now >= at);
-            return Ok(if due { Seen::Due } else { Seen::Nothing });
+            return Ok(if due { MachineStatus::Due } else { MachineStatus::Nothing });
         };
-        let Some(status) = process.ended()? else { return Ok(Seen::Nothing) };
+        let Some(status) = process.ended()? else { return Ok(MachineStatus::Nothing) };
         let excuse = excuses.of(status, now, has_served, &self.plan.last_words(20));
-        let seen = Seen::Ended(*pid, status, excuse);
+        let seen = MachineStatus::Ended(*pid, status, excuse);
         life.process = None;
         life.start_at = Some(life.start_at.unwrap_or(again).max(again));
         Ok(seen)
@@ -453,7 +453,7 @@ mod tests {
             thread::sleep(Duration::from_millis(1));
         }
         assert!(!machine.kill(Instant::now(), &record).unwrap(), "there was nothing to kill");
-        assert!(matches!(machine.look(Instant::now()).unwrap(), Seen::Ended(Pid(1), _, None)));
+        assert!(matches!(machine.look(Instant::now()).unwrap(), MachineStatus::Ended(Pid(1), _, None)));
     }
 
     #[test]

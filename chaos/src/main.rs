@@ -38,7 +38,7 @@ use rustix::mount::UnmountFlags;
 
 use report::Verdict;
 use run::Pace;
-use signals::Hurry;
+use signals::Interrupts;
 use testbed::{Permitted, Size};
 
 /// Real processes under real faults, judged by the simulator's invariants.
@@ -145,11 +145,11 @@ fn go(args: &Args, permitted: Permitted) -> io::Result<Verdict> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let told = catch_unwind(AssertUnwindSafe(|| {
         runtime.block_on(async {
-            let hurry = Hurry::listen()?;
+            let interrupts = Interrupts::listen()?;
             tokio::select! {
-                told = tell(args, &program, dir.path(), permitted, hurry.clone()) => told,
+                told = tell(args, &program, dir.path(), permitted, interrupts.clone()) => told,
                 // Dropping the run ends its processes; its networks and mounts go with this one.
-                () = hurry.asked_again() => Err(io::Error::other("ended by a second signal")),
+                () = interrupts.asked_again() => Err(io::Error::other("ended by a second signal")),
             }
         })
     }))
@@ -188,7 +188,13 @@ fn program(args: &Args) -> io::Result<PathBuf> {
     })
 }
 
-async fn tell(args: &Args, program: &Path, dir: &Path, permitted: Permitted, hurry: Hurry) -> io::Result<Verdict> {
+async fn tell(
+    args: &Args,
+    program: &Path,
+    dir: &Path,
+    permitted: Permitted,
+    interrupts: Interrupts,
+) -> io::Result<Verdict> {
     let Args { seed, rate, .. } = *args;
     let (servers, workers, feeds) = (args.servers as usize, args.workers as usize, args.feeds as usize);
     let size = Size { servers, workers, feeds, rate, seed };
@@ -200,7 +206,7 @@ async fn tell(args: &Args, program: &Path, dir: &Path, permitted: Permitted, hur
         keep: args.keep,
         evidence: evidence_of(args),
     };
-    let report = run::run(program, dir, size, &pace, permitted, args.quiet, hurry).await?;
+    let report = run::run(program, dir, size, &pace, permitted, args.quiet, interrupts).await?;
     let text = report.text();
     println!("\n{text}");
     fs::create_dir_all(&args.out)?;

@@ -31,7 +31,7 @@ const TRIES: usize = 5;
 
 /// One thing that a person can want.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Wish {
+pub(crate) enum Operation {
     Suspend,
     Terminate,
     Remove,
@@ -40,34 +40,34 @@ pub(crate) enum Wish {
     Drain,
 }
 
-impl fmt::Display for Wish {
+impl fmt::Display for Operation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Wish::Suspend => "suspend, resume",
-            Wish::Terminate => "terminate, resume",
-            Wish::Remove => "remove, apply anew",
-            Wish::Restart => "restart",
-            Wish::Move => "move",
-            Wish::Drain => "drain, uncordon",
+            Operation::Suspend => "suspend, resume",
+            Operation::Terminate => "terminate, resume",
+            Operation::Remove => "remove, apply anew",
+            Operation::Restart => "restart",
+            Operation::Move => "move",
+            Operation::Drain => "drain, uncordon",
         })
     }
 }
 
-impl Wish {
-    fn draw(dice: &mut Dice) -> Wish {
+impl Operation {
+    fn draw(dice: &mut Dice) -> Operation {
         match dice.below(100) {
-            0..=29 => Wish::Suspend,
-            30..=44 => Wish::Terminate,
-            45..=59 => Wish::Remove,
-            60..=69 => Wish::Restart,
-            70..=94 => Wish::Move,
-            _ => Wish::Drain,
+            0..=29 => Operation::Suspend,
+            30..=44 => Operation::Terminate,
+            45..=59 => Operation::Remove,
+            60..=69 => Operation::Restart,
+            70..=94 => Operation::Move,
+            _ => Operation::Drain,
         }
     }
 }
 
 /// How many there were, and how many were answered with success.
-pub(crate) type Asked = BTreeMap<Wish, (usize, usize)>;
+pub(crate) type Asked = BTreeMap<Operation, (usize, usize)>;
 
 /// See the module's head.
 pub(crate) struct Operators {
@@ -92,7 +92,7 @@ impl Operators {
         while !*people.over.borrow() {
             people.pause(every / 2 + dice.jitter(every)).await;
             let feed = dice.below(people.bed.size.feeds as u64) as usize;
-            let wish = Wish::draw(&mut dice);
+            let wish = Operation::draw(&mut dice);
             let mut own = Dice::from_seed(dice.roll());
             if *people.over.borrow() || calls.len() >= CALLS_MAX || !lock(&people.busy).insert(feed) {
                 while calls.try_join_next().is_some() {}
@@ -123,23 +123,23 @@ impl Operators {
         &machines[dice.below(machines.len() as u64) as usize].api
     }
 
-    async fn fulfil(&self, wish: Wish, feed: usize, dice: &mut Dice) {
+    async fn fulfil(&self, wish: Operation, feed: usize, dice: &mut Dice) {
         let name = self.bed.feeds.name(feed).to_owned();
         lock(&self.asked).entry(wish).or_default().0 += 1;
         let machine = self.bed.machines[dice.below(self.bed.machines.len() as u64) as usize].name.clone();
         let done = match wish {
-            Wish::Suspend => self.stop(dice, &name, Method::POST, "/suspend").await,
-            Wish::Terminate => self.stop(dice, &name, Method::POST, "/terminate").await,
-            Wish::Remove => self.stop(dice, &name, Method::DELETE, "").await,
-            Wish::Restart => self.tell(dice, &name, "restart", None).await,
-            Wish::Move => self.tell(dice, &name, "move", Some(json!({ "to": machine }))).await,
-            Wish::Drain => self.drain(dice, &machine).await,
+            Operation::Suspend => self.stop(dice, &name, Method::POST, "/suspend").await,
+            Operation::Terminate => self.stop(dice, &name, Method::POST, "/terminate").await,
+            Operation::Remove => self.stop(dice, &name, Method::DELETE, "").await,
+            Operation::Restart => self.tell(dice, &name, "restart", None).await,
+            Operation::Move => self.tell(dice, &name, "move", Some(json!({ "to": machine }))).await,
+            Operation::Drain => self.drain(dice, &machine).await,
         };
         if done {
             lock(&self.asked).entry(wish).or_default().1 += 1;
         }
         match wish {
-            Wish::Suspend | Wish::Terminate => {
+            Operation::Suspend | Operation::Terminate => {
                 self.pause(dice.jitter(Duration::from_secs(4))).await;
                 for _ in 0..TRIES {
                     if self.tell(dice, &name, "resume", None).await {
@@ -148,7 +148,7 @@ impl Operators {
                     self.pause(Duration::from_secs(1)).await;
                 }
             }
-            Wish::Remove => {
+            Operation::Remove => {
                 self.pause(dice.jitter(Duration::from_secs(4))).await;
                 for _ in 0..TRIES {
                     if self.somebody(dice).put(&self.bed.document(feed)).await.is_ok() {
@@ -157,7 +157,7 @@ impl Operators {
                     self.pause(Duration::from_secs(1)).await;
                 }
             }
-            Wish::Restart | Wish::Move | Wish::Drain => (),
+            Operation::Restart | Operation::Move | Operation::Drain => (),
         }
     }
 

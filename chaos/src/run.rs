@@ -24,7 +24,7 @@ use crate::{
     readers,
     record::{lock, seconds},
     report::{self, Report, Verdict},
-    signals::Hurry,
+    signals::Interrupts,
     sink::Account,
     testbed::{Class, Permitted, Size, Testbed},
     verify,
@@ -66,11 +66,11 @@ pub(crate) async fn run(
     pace: &Pace,
     permitted: Permitted,
     quiet: bool,
-    hurry: Hurry,
+    interrupts: Interrupts,
 ) -> io::Result<Report> {
     let bed = tokio::select! {
         bed = come_up(tenure, dir, size, permitted, quiet) => bed?,
-        () = hurry.asked() => return Err(io::Error::other("ended by a signal before the first fault")),
+        () = interrupts.asked() => return Err(io::Error::other("ended by a signal before the first fault")),
     };
     let keeper = tokio::spawn({
         let bed = Arc::clone(&bed);
@@ -85,7 +85,7 @@ pub(crate) async fn run(
     let people = tokio::spawn(Operators::want(Arc::clone(&bed), pace.wish_every, dice.fork("people"), until));
     tokio::select! {
         () = tokio::time::sleep(pace.lasts) => (),
-        () = hurry.asked() => bed.record.note("a signal ends the faults early; a second one ends all at once"),
+        () = interrupts.asked() => bed.record.note("a signal ends the faults early; a second one ends all at once"),
     }
     let lasted = bed.feeds.now().since(began);
     over.send_replace(true);

@@ -10,12 +10,12 @@ use tokio::{
 
 /// How often somebody asked; clones share it.
 #[derive(Clone)]
-pub(crate) struct Hurry(watch::Receiver<u32>);
+pub(crate) struct Interrupts(watch::Receiver<u32>);
 
-impl Hurry {
+impl Interrupts {
     /// Listens from now on, for as long as the runtime lives.
-    pub(crate) fn listen() -> io::Result<Hurry> {
-        let (asked, hurry) = watch::channel(0);
+    pub(crate) fn listen() -> io::Result<Interrupts> {
+        let (asked, interrupts) = watch::channel(0);
         for kind in [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()] {
             let (mut signals, asked) = (signal(kind)?, asked.clone());
             tokio::spawn(async move {
@@ -24,7 +24,7 @@ impl Hurry {
                 }
             });
         }
-        Ok(Hurry(hurry))
+        Ok(Interrupts(interrupts))
     }
 
     /// Returns once somebody has asked.

@@ -76,7 +76,7 @@ pub(crate) struct Sink {
 pub(crate) type Durable = BTreeMap<String, BTreeMap<u64, (Time, Token, u64)>>;
 
 /// One change of a fence row.
-pub(crate) struct Change {
+pub(crate) struct FenceChange {
     pub(crate) at: Time,
     pub(crate) event: Event,
     /// The position that the row has since.
@@ -87,7 +87,7 @@ pub(crate) struct Change {
 #[derive(Default)]
 pub(crate) struct Account {
     /// Every change of a fence, with the records that came in the same transaction.
-    pub(crate) changes: Vec<Change>,
+    pub(crate) changes: Vec<FenceChange>,
     /// What no fence explains.
     pub(crate) accusations: Vec<String>,
 }
@@ -238,7 +238,7 @@ impl Sink {
                     continue;
                 }
             };
-            account.changes.push(Change { at, event, position });
+            account.changes.push(FenceChange { at, event, position });
         }
         account.accusations.extend(stale(&rows_of));
         Ok(account)

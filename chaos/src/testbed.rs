@@ -32,7 +32,7 @@ use tenure_testbed::network;
 use crate::{
     exchange::{self, Exchange, FEEDS, FIRST_MACHINE, OBSERVER, PACKET_MAX, Place, SINK},
     kernel,
-    machine::{Blueprint, Errands, Machine, Seen, ip, join_network},
+    machine::{Blueprint, Errands, Machine, MachineStatus, ip, join_network},
     record::{Record, lock, seconds},
     sink::Sink,
     switches::{self, Switches},
@@ -344,8 +344,8 @@ impl Testbed {
 
     fn attend(&self, machine: &Arc<Machine>) -> io::Result<()> {
         match machine.look(Instant::now() + Duration::from_millis(800))? {
-            Seen::Nothing => Ok(()),
-            Seen::Ended(pid, status, excuse) => {
+            MachineStatus::Nothing => Ok(()),
+            MachineStatus::Ended(pid, status, excuse) => {
                 self.record.put(Event::Down(pid));
                 let why = excuse.unwrap_or("nobody asked for it");
                 self.record.note(format!("{} ended ({status}): {why}", machine.name));
@@ -360,7 +360,7 @@ impl Testbed {
                 }
                 Ok(())
             }
-            Seen::Due => self.start_again(machine),
+            MachineStatus::Due => self.start_again(machine),
         }
     }
 
@@ -411,7 +411,7 @@ fn late(deadline: Instant, what: &str) -> io::Result<()> {
 async fn ready(machine: &Machine, within: Duration) -> io::Result<()> {
     let deadline = Instant::now() + within;
     while !machine.api.patient(Duration::from_secs(2)).is_ready().await {
-        if let Seen::Ended(_, status, _) = machine.look(Instant::now())? {
+        if let MachineStatus::Ended(_, status, _) = machine.look(Instant::now())? {
             return Err(io::Error::other(format!(
                 "{} ended ({status}); see {}",
                 machine.name,

@@ -1,6 +1,6 @@
 //! The HTTP API: any calls at all, one after another, at a router in this process.
 
-mod scene;
+mod fixture;
 
 use std::{cell::Cell, collections::BTreeSet, convert::Infallible, sync::Arc};
 
@@ -16,7 +16,7 @@ use tenure_core::id::FlowId;
 use tokio::runtime::{Builder, Runtime};
 use tower::ServiceExt;
 
-use self::scene::{FakeBackend, settings};
+use self::fixture::{FakeBackend, settings};
 use crate::draw::Draw;
 
 const METHODS: [&str; 8] = ["GET", "PUT", "POST", "DELETE", "POST", "PUT", "HEAD", "PATCH"];

@@ -11,7 +11,7 @@ use tokio::{runtime::Runtime, time::Instant};
 
 use crate::{
     clock::{Pulse, Time},
-    scene,
+    context,
 };
 
 /// A running process.
@@ -80,7 +80,7 @@ impl Host {
 
     /// Runs it up to a true time.
     pub fn step(&mut self, from: Time, to: Time) {
-        let _turn = scene::turn_of(&self.name, self.started);
+        let _turn = context::turn_of(&self.name, self.started);
         if let Some((until, clock_runs)) = self.frozen {
             if !clock_runs {
                 self.anchor.1 = Time(self.anchor.1.0 + (to.0 - from.0));

@@ -31,7 +31,7 @@ pub mod host;
 pub mod invariant;
 pub mod ledger;
 pub mod panics;
-pub mod scene;
+pub mod context;
 pub mod trace;
 pub mod trial;
 pub mod wiretap;

@@ -7,7 +7,7 @@ use std::{
     sync::Once,
 };
 
-use crate::scene;
+use crate::context;
 
 thread_local! {
     static SEEN: RefCell<Option<Vec<Panic>>> = const { RefCell::new(None) };
@@ -44,7 +44,7 @@ pub fn take() -> Vec<Panic> {
 fn keep(info: &PanicHookInfo<'_>) -> bool {
     let file = info.location().map_or("", |place| place.file());
     let is_from_redb = file.contains("/redb-");
-    let what = format!("{} {}", scene::here(), info.to_string().replace('\n', " "));
+    let what = format!("{} {}", context::here(), info.to_string().replace('\n', " "));
     let kept = SEEN.try_with(|seen| {
         let mut seen = seen.try_borrow_mut().ok()?;
         seen.as_mut()?.push(Panic { what, is_from_redb });

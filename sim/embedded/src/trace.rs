@@ -18,7 +18,7 @@ use tracing_subscriber::{
     layer::{Context, SubscriberExt as _},
 };
 
-use crate::scene;
+use crate::context;
 
 /// Where the lines go.
 pub type Sink = Arc<Mutex<dyn Write + Send>>;
@@ -65,7 +65,7 @@ impl<S: Subscriber> Layer<S> for Lines {
         let mut fields = Fields(String::new());
         event.record(&mut fields);
         let level: &Level = event.metadata().level();
-        let line = format!("{} {level} {}{}", scene::here(), event.metadata().target(), mask(&fields.0));
+        let line = format!("{} {level} {}{}", context::here(), event.metadata().target(), mask(&fields.0));
         let mut sink = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         writeln!(sink, "{line}").expect("the log can be written");
     }

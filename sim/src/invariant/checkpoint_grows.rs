@@ -81,7 +81,7 @@ impl Row {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::invariant::tale::{accuses, acquits, claimed, committed, rewound};
+    use crate::invariant::test_events::{accuses, acquits, claimed, committed, rewound};
 
     /// The same event with another position.
     fn at(event: Event, position: Option<u64>) -> Event {

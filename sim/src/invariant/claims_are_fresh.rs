@@ -36,7 +36,7 @@ impl Invariant for ClaimsAreFresh {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::invariant::tale::{accuses, acquits, claim_sent, token};
+    use crate::invariant::test_events::{accuses, acquits, claim_sent, token};
 
     #[test]
     fn a_second_start_needs_a_token_of_its_own() {

@@ -56,7 +56,7 @@ fn owner(token: Token) -> Token {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::invariant::tale::{accuses, acquits, claim_sent, given, opened, token, up};
+    use crate::invariant::test_events::{accuses, acquits, claim_sent, given, opened, token, up};
 
     #[test]
     fn only_the_process_whose_session_was_meant_claims() {
@@ -71,8 +71,8 @@ mod tests {
     #[test]
     fn a_later_life_on_the_same_node_is_another_process() {
         let again = Event::Up {
-            pid: crate::invariant::tale::pid(3),
-            node: crate::invariant::tale::node(1),
+            pid: crate::invariant::test_events::pid(3),
+            node: crate::invariant::test_events::node(1),
             holder: Holder(3),
             capacity: None,
             pace: 1,

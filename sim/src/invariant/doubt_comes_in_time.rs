@@ -72,7 +72,7 @@ fn longest() -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::invariant::tale::{accuses_at, acquits_at, opened, pid, up};
+    use crate::invariant::test_events::{accuses_at, acquits_at, opened, pid, up};
 
     fn renewed(ms: u64) -> Event {
         Event::Renewed { pid: pid(1), lease: 7, sent: Time::default().after(Duration::from_millis(ms)) }

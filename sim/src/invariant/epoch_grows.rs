@@ -49,7 +49,7 @@ impl Invariant for EpochGrows {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::invariant::tale::{accuses, acquits, assigned, assignment, given};
+    use crate::invariant::test_events::{accuses, acquits, assigned, assignment, given};
 
     #[test]
     fn tokens_rise_and_belong_to_one_session() {

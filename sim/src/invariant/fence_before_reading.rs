@@ -52,7 +52,7 @@ impl Invariant for FenceBeforeReading {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::invariant::tale::{accuses, acquits, claimed, reads, up};
+    use crate::invariant::test_events::{accuses, acquits, claimed, reads, up};
 
     #[test]
     fn each_connection_needs_a_claim_of_its_own_process() {

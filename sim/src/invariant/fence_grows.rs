@@ -46,7 +46,7 @@ impl Invariant for FenceGrows {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::invariant::tale::{accuses, acquits, claimed, committed, rewound};
+    use crate::invariant::test_events::{accuses, acquits, claimed, committed, rewound};
 
     #[test]
     fn nothing_enters_under_a_smaller_token() {

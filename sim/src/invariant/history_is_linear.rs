@@ -59,7 +59,7 @@ struct At {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::invariant::tale::{accuses, acquits, committed, rewound};
+    use crate::invariant::test_events::{accuses, acquits, committed, rewound};
 
     #[test]
     fn batches_and_records_follow_one_another() {

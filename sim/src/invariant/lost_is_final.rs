@@ -80,7 +80,9 @@ fn owner(token: Token) -> Token {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::invariant::tale::{accuses_at, acquits_at, claim_sent, flow, given, opened, pid, reads, token, up};
+    use crate::invariant::test_events::{
+        accuses_at, acquits_at, claim_sent, flow, given, opened, pid, reads, token, up,
+    };
 
     const LATE: u64 = 11;
 

@@ -34,7 +34,7 @@ mod tokens_are_for_the_living;
 mod watch_is_whole;
 mod moves_are_explained;
 #[cfg(test)]
-mod tale;
+mod test_events;
 
 pub use latecomers::excused_for;
 

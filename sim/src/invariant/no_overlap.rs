@@ -61,7 +61,7 @@ struct Reader {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::invariant::tale::{accuses, acquits, claimed, pid, reads, up};
+    use crate::invariant::test_events::{accuses, acquits, claimed, pid, reads, up};
 
     const FROZEN: Pid = Pid(1);
 

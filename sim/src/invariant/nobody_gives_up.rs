@@ -32,7 +32,7 @@ impl Invariant for NobodyGivesUp {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::invariant::tale::{accuses, acquits, pid};
+    use crate::invariant::test_events::{accuses, acquits, pid};
 
     #[test]
     fn only_who_stood_still_may_end_itself() {

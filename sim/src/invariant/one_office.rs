@@ -76,7 +76,7 @@ impl OneOffice {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::invariant::tale::{accuses, acquits, ended, node, opened};
+    use crate::invariant::test_events::{accuses, acquits, ended, node, opened};
 
     fn office(p: u64, session: u64, at: u64) -> Event {
         Event::Office { by: Some((node(p), SessionId(session))), at: Revision(at) }

@@ -39,7 +39,7 @@ impl Invariant for OneWriter {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::invariant::tale::{accuses, acquits, committed};
+    use crate::invariant::test_events::{accuses, acquits, committed};
 
     #[test]
     fn a_token_is_one_processs() {

@@ -118,7 +118,7 @@ const NOTICED_WITHIN: Duration = Duration::from_secs(12);
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::invariant::tale::{accuses_at, acquits_at, claimed, pid, reads, rewound, up};
+    use crate::invariant::test_events::{accuses_at, acquits_at, claimed, pid, reads, rewound, up};
 
     const LATE: u64 = NOTICED_WITHIN.as_millis() as u64 + 1;
 

@@ -80,7 +80,7 @@ mod tests {
     use super::*;
     use tenure_core::record::{Assignment, Phase, Why};
 
-    use crate::invariant::tale::{accuses, acquits, assignment, named, node, pid, up};
+    use crate::invariant::test_events::{accuses, acquits, assignment, named, node, pid, up};
 
     fn small() -> Event {
         let Event::Up { holder, pace, .. } = up(1) else { unreachable!("a process comes up") };

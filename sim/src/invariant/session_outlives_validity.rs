@@ -81,7 +81,7 @@ fn longest_validity() -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::invariant::tale::{accuses_at, acquits_at, ended, opened, pid, up};
+    use crate::invariant::test_events::{accuses_at, acquits_at, ended, opened, pid, up};
 
     /// 3.5 s by a clock that is one percent slow.
     const VALID: u64 = 3_536;

@@ -50,7 +50,7 @@ impl Invariant for SettledIsKept {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::invariant::tale::{accuses, acquits, committed, flow, pid, token};
+    use crate::invariant::test_events::{accuses, acquits, committed, flow, pid, token};
 
     fn settled(epoch: u64, seq: u64) -> Event {
         Event::Settled { pid: pid(1), sink: 0, flow: flow(), token: token(epoch), seq }

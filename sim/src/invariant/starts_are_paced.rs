@@ -69,7 +69,7 @@ const BURSTS: u32 = 10;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::invariant::tale::{accuses_at, acquits_at, claim_sent, pid, token, up};
+    use crate::invariant::test_events::{accuses_at, acquits_at, claim_sent, pid, token, up};
 
     /// So many starts at those milliseconds, by a process that may start ten in a second.
     fn starts(at: u64, count: u64) -> impl Iterator<Item = (u64, Event)> {

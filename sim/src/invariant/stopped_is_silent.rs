@@ -97,7 +97,7 @@ struct Latest {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::invariant::tale::{
+    use crate::invariant::test_events::{
         accuses, acquits, assigned, assignment, claimed, committed, flow, given, pid, rewound, token,
     };
 

@@ -51,7 +51,7 @@ impl Invariant for TokensAreForTheLiving {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::invariant::tale::{accuses, acquits, ended, given, opened};
+    use crate::invariant::test_events::{accuses, acquits, ended, given, opened};
 
     #[test]
     fn only_an_open_session_is_given_a_token() {

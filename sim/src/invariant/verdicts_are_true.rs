@@ -64,7 +64,7 @@ mod tests {
     use tenure_core::record::{Outcome, StopRecord};
 
     use super::*;
-    use crate::invariant::tale::{accuses, acquits, committed, flow, rewound, token};
+    use crate::invariant::test_events::{accuses, acquits, committed, flow, rewound, token};
 
     fn judged(generation: u64, epoch: u64, forced: bool) -> Event {
         let (outcome, generation) = (Outcome::Suspended, Revision(generation));

@@ -179,7 +179,7 @@ fn same<T: Ord + std::fmt::Debug>(has: BTreeSet<T>, should: BTreeSet<T>) -> Resu
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::invariant::tale::{accuses, acquits};
+    use crate::invariant::test_events::{accuses, acquits};
 
     /// What the store did: `a` was written at 1 and 3, `b` at 2 and removed at 4, another's key at 5.
     fn truth() -> Vec<Event> {

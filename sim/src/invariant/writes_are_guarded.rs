@@ -31,7 +31,7 @@ impl Invariant for WritesAreGuarded {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::invariant::tale::{accuses, acquits, flow};
+    use crate::invariant::test_events::{accuses, acquits, flow};
 
     fn written(on_office: bool, on_holder: bool) -> Event {
         Event::Written { flow: flow(), on_office, on_holder }

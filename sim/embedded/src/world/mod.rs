@@ -13,6 +13,7 @@ use tenure_store_embedded::Embedded;
 use crate::{
     chaos::{Chaos, Drawn, Kind},
     clock::{Time, Truth},
+    context,
     dice::Dice,
     disk::Platter,
     fault::Fault,
@@ -20,15 +21,14 @@ use crate::{
     history::{Digest, History, Identity, Recorder},
     net::{Network, Place, Weather},
     panics::{self, Panic},
-    scene,
     server::{End, Refusal, Server, Surroundings},
     wiretap::Wiretap,
 };
 
-mod council;
+mod voters;
 mod founding;
 mod peace;
-mod strikes;
+mod injection;
 mod successions;
 
 use successions::Succession;
@@ -216,7 +216,7 @@ impl World {
         self.guests.iter_mut().chain([&mut self.operator]).for_each(|guest| guest.step(now, then));
         witness(&self.recorder, |_| false);
         self.truth.set(then);
-        scene::set_now(then);
+        context::set_now(then);
         self.attend();
         if then.0.is_multiple_of(20_000) {
             self.sample();

@@ -3,9 +3,10 @@
 use tenure_sim_embedded::{
     chaos::{Chaos, Drawn},
     clock::{Time, Truth},
+    context,
     dice::Dice,
     history::{Digest, History, Identity, Reached, Recorder},
-    panics, scene,
+    panics,
 };
 
 use crate::{
@@ -15,7 +16,7 @@ use crate::{
 };
 
 mod peace;
-mod strikes;
+mod injection;
 
 pub use peace::HEALS_MS;
 
@@ -147,7 +148,7 @@ impl World {
         }
         self.sample();
         self.truth.set(then);
-        scene::set_now(then);
+        context::set_now(then);
         self.attend();
         for panic in panics::take() {
             self.recorder.find("panics", panic.what);
