@@ -19,7 +19,6 @@ use tokio::{
 
 use crate::{
     accept,
-    data_dir::DirectoryId,
     lessor::{Lessor, NotRenewed},
     log::Log,
     members::Members,
@@ -41,7 +40,6 @@ const AGAIN: Duration = Duration::from_millis(20);
 pub(crate) struct Core {
     pub(crate) me: u64,
     pub(crate) cluster: u128,
-    pub(crate) home: DirectoryId,
     pub(crate) name: String,
     pub(crate) addr: String,
     pub(crate) transport: Arc<dyn Transport>,

@@ -16,23 +16,12 @@ use crate::{
 
 const IDENTITY: &str = "member.id";
 
-/// What makes a data directory itself: a random number in it, and where it lies. A copy of the
-/// directory has another inode, a second directory another number.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
-pub struct DirectoryId {
-    /// Drawn when the directory was first used.
-    pub id: u128,
-    /// The device that the directory is on.
-    pub device: u64,
-    /// The directory's inode there.
-    pub inode: u64,
-}
-
 /// Who this member is. Written once per directory.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Identity {
     pub(crate) cluster: u128,
     pub(crate) member: u64,
+    /// Drawn when the directory was first used.
     pub(crate) home: u128,
     /// Whether it founded the cluster (and so may initialise it), or joined one.
     pub(crate) founder: bool,
@@ -101,11 +90,6 @@ impl DataDir {
             self.filesystem.sync_names(&self.path)
         };
         write().map_err(|e| EngineError::io(path.display(), e))
-    }
-
-    pub(crate) fn home(&self, id: u128) -> Result<DirectoryId, EngineError> {
-        let (device, inode) = self.filesystem.place(&self.path).map_err(|e| EngineError::io(self.path.display(), e))?;
-        Ok(DirectoryId { id, device, inode })
     }
 }
 

@@ -4,7 +4,7 @@ use std::{
     fmt::Debug,
     fs::{self, DirBuilder, File, OpenOptions},
     io,
-    os::unix::fs::{DirBuilderExt as _, FileExt, MetadataExt},
+    os::unix::fs::{DirBuilderExt as _, FileExt},
     path::Path,
     sync::Arc,
 };
@@ -19,9 +19,6 @@ pub trait Filesystem: Debug + Send + Sync + 'static {
     /// Creates a directory if need be and takes it for this process, until what is given is dropped
     /// or the process ends. `None` when another process has it.
     fn take(&self, dir: &Path) -> io::Result<Option<Box<dyn Hold>>>;
-
-    /// The device that a directory is on, and its inode there.
-    fn place(&self, dir: &Path) -> io::Result<(u64, u64)>;
 
     /// The names in a directory, in any order.
     fn names(&self, dir: &Path) -> io::Result<Vec<String>>;
@@ -121,11 +118,6 @@ impl Filesystem for System {
             Err(rustix::io::Errno::WOULDBLOCK) => Ok(None),
             Err(e) => Err(e.into()),
         }
-    }
-
-    fn place(&self, dir: &Path) -> io::Result<(u64, u64)> {
-        let meta = fs::metadata(dir)?;
-        Ok((meta.dev(), meta.ino()))
     }
 
     fn names(&self, dir: &Path) -> io::Result<Vec<String>> {

@@ -248,10 +248,8 @@ async fn a_disk_that_does_not_work_at_the_start_is_not_called_damaged() {
 async fn a_restart_finds_everything_with_and_without_a_snapshot() {
     let dir = tempfile::tempdir().expect("a directory");
     let config = EngineConfig { snapshot_entries: 50, ..alone(dir.path()) };
-    let mut home = None;
     for round in 0..4 {
         let server = start(&config).await;
-        assert_eq!(*home.get_or_insert(server.home()), server.home());
         let store = server.store();
         for n in 0..30 {
             put(&store, &format!("{round}/{n}"), "x").await;

@@ -35,10 +35,6 @@ impl Filesystem for Crowded {
         System.take(dir)
     }
 
-    fn place(&self, dir: &Path) -> io::Result<(u64, u64)> {
-        System.place(dir)
-    }
-
     fn names(&self, dir: &Path) -> io::Result<Vec<String>> {
         System.names(dir)
     }

@@ -440,10 +440,6 @@ impl Filesystem for Attached {
         Ok(Some(Box::new(Lock(self.clone()))))
     }
 
-    fn place(&self, _dir: &Path) -> io::Result<(u64, u64)> {
-        Ok((1, self.platter.generation()))
-    }
-
     fn names(&self, _dir: &Path) -> io::Result<Vec<String>> {
         let bits = self.platter.bits();
         bits.check(self.process)?;
