@@ -7,7 +7,7 @@ use tenure_core::{
     flow::{
         Reason, Spec,
         reason::Code,
-        spec::{self, Document, Secret, Text},
+        spec::{Document, Secret, SourceKind, Text},
     },
     upstream::Limit,
 };
@@ -107,26 +107,25 @@ impl Sources {
         let names = names(document, secrets, position);
         // What is to be said has to be said, and answered, until then.
         let script = |names, ending| Script::of(document, names, ending, Instant::now() + self.within * 9 / 10);
-        let spec::Source { tcp, websocket, http, ingest, exec, readers: _, finite: _ } = &document.source;
-        if let Some(tcp) = tcp {
-            let call = self.upstreams.call(&tcp.address, &document.id).await;
-            return self.in_time(tcp::open(tcp, script(names, "\n"), self.trust.clone(), call)).await;
-        }
-        if let Some(ws) = websocket {
-            let invitation = Invitation::new(document, ws, &names, secrets)?;
-            let call = self.upstreams.call(&invitation.address, &document.id).await;
-            return self.in_time(websocket::open(invitation, script(names, ""), self.trust.clone(), call)).await;
-        }
-        if let Some(http) = http {
-            let get = Get::new(document, http, &names, secrets)?;
-            let call = self.upstreams.call(&get.address, &document.id).await;
-            return self.in_time(Box::pin(get.open(self.trust.clone(), call))).await;
-        }
-        if let Some(ingest) = ingest {
-            return Ok(self.inlets.open(&document.id, &secrets.text(&Text::Secret(ingest.token.clone()))));
-        }
-        match exec {
-            Some(command) => {
+        match document.source.given().next() {
+            Some(SourceKind::Tcp(tcp)) => {
+                let call = self.upstreams.call(&tcp.address, &document.id).await;
+                self.in_time(tcp::open(tcp, script(names, "\n"), self.trust.clone(), call)).await
+            }
+            Some(SourceKind::WebSocket(ws)) => {
+                let invitation = Invitation::new(document, ws, &names, secrets)?;
+                let call = self.upstreams.call(&invitation.address, &document.id).await;
+                self.in_time(websocket::open(invitation, script(names, ""), self.trust.clone(), call)).await
+            }
+            Some(SourceKind::Http(http)) => {
+                let get = Get::new(document, http, &names, secrets)?;
+                let call = self.upstreams.call(&get.address, &document.id).await;
+                self.in_time(Box::pin(get.open(self.trust.clone(), call))).await
+            }
+            Some(SourceKind::Ingest(ingest)) => {
+                Ok(self.inlets.open(&document.id, &secrets.text(&Text::Secret(ingest.token.clone()))))
+            }
+            Some(SourceKind::Exec(command)) => {
                 self.in_time(exec::open(self.exec.clone(), &command.name, script(names, "\n"), secrets)).await
             }
             // A checked spec has one; this is what another build's spec would get.

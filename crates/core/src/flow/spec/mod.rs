@@ -24,7 +24,7 @@ pub use sink::{
     Column, Database, FieldType, HttpSink, MongoDbSink, OnConflict, ParamColumn, Postgres, Sink, Sqlite, Stdout, Table,
     TypedColumn,
 };
-pub use source::{Exec, HttpSource, Ingest, Readers, Source, Tcp, WebSocket};
+pub use source::{Exec, HttpSource, Ingest, Readers, Source, SourceKind, Tcp, WebSocket};
 pub use span::Span;
 pub use talk::{AnswerRule, Condition, Hello, Keepalive, Step, Talk, Text};
 pub use template::{MessageKind, fill, fill_message, leading, placeholders};

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{AnswerRule, Hello, Keepalive, Secret, Span, Text, is_default, placeholders};
+use super::{AnswerRule, Hello, Keepalive, Secret, Span, Talk, Text, is_default, placeholders};
 
 /// Exactly one of `tcp`, `websocket`, `http`, `ingest` and `exec`.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
@@ -34,38 +34,90 @@ pub struct Source {
     pub finite: bool,
 }
 
-impl Source {
-    /// Its word in a document.
-    pub fn kind(&self) -> &'static str {
-        self.kinds().next().unwrap_or_default()
+/// One source with its settings. [`Source`] is the form of the document, where `readers` and `finite` stand beside it.
+#[derive(Clone, Copy, Debug)]
+pub enum SourceKind<'s> {
+    /// `tcp`
+    Tcp(&'s Tcp),
+    /// `websocket`
+    WebSocket(&'s WebSocket),
+    /// `http`
+    Http(&'s HttpSource),
+    /// `ingest`
+    Ingest(&'s Ingest),
+    /// `exec`
+    Exec(&'s Exec),
+}
+
+impl<'s> SourceKind<'s> {
+    fn word(self) -> &'static str {
+        match self {
+            SourceKind::Tcp(_) => "tcp",
+            SourceKind::WebSocket(_) => "websocket",
+            SourceKind::Http(_) => "http",
+            SourceKind::Ingest(_) => "ingest",
+            SourceKind::Exec(_) => "exec",
+        }
     }
 
-    /// The words of all that are given; a checked document has one.
-    pub(super) fn kinds(&self) -> impl Iterator<Item = &'static str> {
+    /// The URL and the headers, if it asks by HTTP.
+    fn request(self) -> Option<(&'s str, &'s BTreeMap<String, Text>)> {
+        match self {
+            SourceKind::WebSocket(ws) => Some((&ws.url, &ws.headers)),
+            SourceKind::Http(http) => Some((&http.url, &http.headers)),
+            SourceKind::Tcp(_) | SourceKind::Ingest(_) | SourceKind::Exec(_) => None,
+        }
+    }
+
+    fn talk(self) -> Option<Talk<'s>> {
+        match self {
+            SourceKind::Tcp(Tcp { hello, keepalive, answers, .. })
+            | SourceKind::WebSocket(WebSocket { hello, keepalive, answers, .. }) => {
+                Some(Talk { hello: hello.as_ref(), keepalive: keepalive.as_ref(), answers })
+            }
+            SourceKind::Exec(exec) => Some(Talk { hello: exec.hello.as_ref(), ..Talk::default() }),
+            SourceKind::Http(_) | SourceKind::Ingest(_) => None,
+        }
+    }
+}
+
+impl Source {
+    /// All that are given; a checked document has one.
+    pub fn given(&self) -> impl Iterator<Item = SourceKind<'_>> {
         let Source { tcp, websocket, http, ingest, exec, readers: _, finite: _ } = self;
         let all = [
-            ("tcp", tcp.is_some()),
-            ("websocket", websocket.is_some()),
-            ("http", http.is_some()),
-            ("ingest", ingest.is_some()),
-            ("exec", exec.is_some()),
+            tcp.as_ref().map(SourceKind::Tcp),
+            websocket.as_ref().map(SourceKind::WebSocket),
+            http.as_ref().map(SourceKind::Http),
+            ingest.as_ref().map(SourceKind::Ingest),
+            exec.as_ref().map(SourceKind::Exec),
         ];
-        all.into_iter().filter_map(|(kind, is_given)| is_given.then_some(kind))
+        all.into_iter().flatten()
+    }
+
+    /// Its word in a document.
+    pub fn kind(&self) -> &'static str {
+        self.given().next().map_or("", SourceKind::word)
+    }
+
+    /// What is said to it, and what is waited for.
+    pub fn talk(&self) -> Talk<'_> {
+        self.given().find_map(SourceKind::talk).unwrap_or_default()
     }
 
     /// The URL that it asks for, if it asks by HTTP.
     pub fn url(&self) -> Option<&str> {
-        self.websocket.as_ref().map(|it| &*it.url).or(self.http.as_ref().map(|it| &*it.url))
+        self.given().find_map(SourceKind::request).map(|(url, _)| url)
     }
 
     /// The headers of that request.
     pub fn headers(&self) -> impl Iterator<Item = (&String, &Text)> {
-        self.websocket.iter().flat_map(|it| &it.headers).chain(self.http.iter().flat_map(|it| &it.headers))
+        self.given().filter_map(SourceKind::request).flat_map(|(_, headers)| headers)
     }
 
     pub(super) fn headers_mut(&mut self) -> impl Iterator<Item = &mut Text> {
-        let all =
-            self.websocket.iter_mut().map(|it| &mut it.headers).chain(self.http.iter_mut().map(|it| &mut it.headers));
+        let Source { tcp: _, websocket, http, ingest: _, exec: _, readers: _, finite: _ } = self;
+        let all = websocket.iter_mut().map(|it| &mut it.headers).chain(http.iter_mut().map(|it| &mut it.headers));
         all.flat_map(BTreeMap::values_mut)
     }
 

@@ -11,7 +11,7 @@ use serde::{
     },
 };
 
-use super::{Sealed, Secret, Source, Span, Values};
+use super::{Sealed, Secret, Span, Values};
 
 /// What is said on each (re)connect.
 #[derive(Clone, PartialEq, Debug, Serialize)]
@@ -103,23 +103,6 @@ pub struct Talk<'s> {
     pub keepalive: Option<&'s Keepalive>,
     /// When it is asked.
     pub answers: &'s [AnswerRule],
-}
-
-impl Source {
-    /// What is said to this source, whichever kind it is.
-    pub fn talk(&self) -> Talk<'_> {
-        let Source { tcp, websocket, http: _, ingest: _, exec, readers: _, finite: _ } = self;
-        match (tcp, websocket, exec) {
-            (Some(tcp), ..) => {
-                Talk { hello: tcp.hello.as_ref(), keepalive: tcp.keepalive.as_ref(), answers: &tcp.answers }
-            }
-            (_, Some(ws), _) => {
-                Talk { hello: ws.hello.as_ref(), keepalive: ws.keepalive.as_ref(), answers: &ws.answers }
-            }
-            (.., Some(exec)) => Talk { hello: exec.hello.as_ref(), ..Talk::default() },
-            _ => Talk::default(),
-        }
-    }
 }
 
 impl Hello {

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use super::{Complaints, check_pointer};
 use crate::flow::spec::{
-    Codec, Document, EVERY_MIN, Hello, Keepalive, Source, Span, Step, Talk, Text, leading, placeholders,
+    Codec, Document, EVERY_MIN, Hello, Keepalive, Source, SourceKind, Span, Step, Talk, Text, leading, placeholders,
 };
 
 impl Document {
     pub(super) fn check_source(&self, wrong: &mut Complaints) {
-        let Source { tcp, websocket, http, ingest: _, exec, readers: _, finite } = &self.source;
-        let given = self.source.kinds().count();
+        let Source { websocket, exec, finite, .. } = &self.source;
+        let given = self.source.given().count();
         if given != 1 {
             wrong.add(
                 "source",
@@ -20,45 +20,54 @@ impl Document {
         if *finite && exec.is_none() && websocket.is_none() {
             wrong.add("source.finite", "only exec and websocket say when they are done: a socket closes in the same way when its upstream is killed");
         }
-        if let Some(tcp) = tcp {
-            if !is_host_port(&tcp.address) {
-                let scheme = tcp.address.split_once("://").map_or("", |_| "; leave out what comes before ://");
-                wrong.add("source.tcp.address", format!("{:?} is not host:port{scheme}", tcp.address));
-            }
-            for (name, given) in [("tls_ca", &tcp.tls_ca), ("tls_cert", &tcp.tls_cert), ("tls_key", &tcp.tls_key)] {
-                if given.is_some() && !tcp.tls {
-                    wrong.add(format!("source.tcp.{name}"), "has no effect without tls: true");
+        self.source.given().for_each(|source| self.check_settings(source, given == 1, wrong));
+    }
+
+    fn check_settings(&self, source: SourceKind<'_>, is_alone: bool, wrong: &mut Complaints) {
+        match source {
+            SourceKind::Tcp(tcp) => {
+                if !is_host_port(&tcp.address) {
+                    let scheme = tcp.address.split_once("://").map_or("", |_| "; leave out what comes before ://");
+                    wrong.add("source.tcp.address", format!("{:?} is not host:port{scheme}", tcp.address));
+                }
+                for (name, given) in [("tls_ca", &tcp.tls_ca), ("tls_cert", &tcp.tls_cert), ("tls_key", &tcp.tls_key)] {
+                    if given.is_some() && !tcp.tls {
+                        wrong.add(format!("source.tcp.{name}"), "has no effect without tls: true");
+                    }
+                }
+                check_own_certificate("source.tcp", tcp.tls_cert.as_ref(), tcp.tls_key.as_ref(), wrong);
+                self.check_talk("source.tcp", wrong);
+                if tcp.keepalive.as_ref().is_some_and(|keepalive| keepalive.send.is_none()) {
+                    wrong.add("source.tcp.keepalive", "has nothing to send; only a WebSocket has pings of its own");
                 }
             }
-            check_own_certificate("source.tcp", tcp.tls_cert.as_ref(), tcp.tls_key.as_ref(), wrong);
-            self.check_talk("source.tcp", wrong);
-            if tcp.keepalive.as_ref().is_some_and(|keepalive| keepalive.send.is_none()) {
-                wrong.add("source.tcp.keepalive", "has nothing to send; only a WebSocket has pings of its own");
+            SourceKind::WebSocket(ws) => {
+                self.check_url("source.websocket.url", "ws", &ws.url, wrong);
+                self.check_template("source.websocket.url", &ws.url, wrong);
+                check_own_certificate("source.websocket", ws.tls_cert.as_ref(), ws.tls_key.as_ref(), wrong);
+                self.check_talk("source.websocket", wrong);
+                self.check_headers("source.websocket", &ws.headers, wrong);
+                if ws.subprotocol.as_ref().is_some_and(|name| !name.bytes().all(|b| b.is_ascii_graphic())) {
+                    wrong.add("source.websocket.subprotocol", "is not the name of a subprotocol");
+                }
             }
-        }
-        if let Some(ws) = websocket {
-            self.check_url("source.websocket.url", "ws", &ws.url, wrong);
-            self.check_template("source.websocket.url", &ws.url, wrong);
-            check_own_certificate("source.websocket", ws.tls_cert.as_ref(), ws.tls_key.as_ref(), wrong);
-            self.check_talk("source.websocket", wrong);
-            self.check_headers("source.websocket", &ws.headers, wrong);
-            if ws.subprotocol.as_ref().is_some_and(|name| !name.bytes().all(|b| b.is_ascii_graphic())) {
-                wrong.add("source.websocket.subprotocol", "is not the name of a subprotocol");
+            SourceKind::Http(http) => {
+                self.check_url("source.http.url", "http", &http.url, wrong);
+                self.check_template("source.http.url", &http.url, wrong);
+                check_own_certificate("source.http", http.tls_cert.as_ref(), http.tls_key.as_ref(), wrong);
+                self.check_headers("source.http", &http.headers, wrong);
+                http.every.into_iter().for_each(|every| check_every("source.http.every".to_owned(), every, wrong));
             }
-        }
-        if let Some(http) = http {
-            self.check_url("source.http.url", "http", &http.url, wrong);
-            self.check_template("source.http.url", &http.url, wrong);
-            check_own_certificate("source.http", http.tls_cert.as_ref(), http.tls_key.as_ref(), wrong);
-            self.check_headers("source.http", &http.headers, wrong);
-            http.every.into_iter().for_each(|every| check_every("source.http.every".to_owned(), every, wrong));
-        }
-        if let Some(exec) = exec {
-            if exec.name.is_empty() || !exec.name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_' || b == b'-') {
-                wrong.add("source.exec.name", format!("{:?} is not the name of an [exec.NAME] table", exec.name));
-            }
-            if given == 1 {
-                self.check_talk("source.exec", wrong);
+            SourceKind::Ingest(_) => (),
+            SourceKind::Exec(exec) => {
+                if exec.name.is_empty()
+                    || !exec.name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_' || b == b'-')
+                {
+                    wrong.add("source.exec.name", format!("{:?} is not the name of an [exec.NAME] table", exec.name));
+                }
+                if is_alone {
+                    self.check_talk("source.exec", wrong);
+                }
             }
         }
     }
