@@ -20,6 +20,9 @@ pub const ASK_AGAIN_FIRST: Duration = Duration::from_millis(300);
 pub const ASK_AGAIN_MAX: Duration = Duration::from_secs(3);
 /// A pipeline that ran this long starts over with [`BACKOFF_FIRST`] when it fails.
 pub const HEALTHY_AFTER: Duration = Duration::from_secs(10);
+/// How long a node that may have missed its successor waits to hear of it before it says that the
+/// store has gone back.
+pub const SUCCESSOR_IS_HEARD_OF: Duration = Duration::from_secs(5);
 
 /// How a pipeline ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -73,7 +76,7 @@ pub enum Next {
     Retry(Reason),
     /// It rests under this grant: somebody else has the sink, or the feed is over.
     Rest(Reason),
-    /// It rests, too. If no successor is heard of soon, the store has gone back: [`regressed`].
+    /// It rests, too. If [`SUCCESSOR_IS_HEARD_OF`] passes without one, the store has gone back: [`regressed`].
     AwaitSuccessor {
         /// The token that the sink holds.
         stored: Token,
@@ -151,6 +154,11 @@ pub fn ask_again_in(before: u32, dice: &mut Dice) -> Duration {
 /// Another owner has the sink.
 pub fn fenced(by: Token, ours: Token) -> Reason {
     Reason::new(Code::Fenced, format!("the sink holds token {by}, ours was {ours}"))
+}
+
+/// A node in doubt has looked at the fence, and found another owner's token.
+pub fn taken_over(by: Token, ours: Token) -> Reason {
+    Reason::new(Code::Fenced, format!("{}: another node has taken over", fenced(by, ours).detail))
 }
 
 fn went_back(by: Token, ours: Token) -> Reason {

@@ -5,12 +5,11 @@ use std::sync::Arc;
 
 use super::{Effect, FenceLook, LOOK_EVERY, LOOK_PATIENCE, Local, NodeMachine, Stage};
 use crate::{
-    flow::{Reason, reason::Code},
+    flow::{Reason, reason::Code, supervisor::taken_over},
     id::FlowId,
     moment::Moment,
     record::InboxOrder,
     session::Standing,
-    token::Token,
 };
 
 impl NodeMachine {
@@ -75,8 +74,4 @@ impl NodeMachine {
         self.flows.insert(flow.clone(), local);
         self.out.push(Effect::Report(flow));
     }
-}
-
-fn taken_over(stored: Token, ours: Token) -> Reason {
-    Reason::new(Code::Fenced, format!("the sink holds token {stored}, ours was {ours}: another node has taken over"))
 }

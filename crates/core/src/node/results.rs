@@ -1,6 +1,6 @@
 //! What came of a pipeline, a fence, a commit.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use super::{
     ANSWER_MAX, Closed, CommitResult, Effect, Local, NodeMachine, SUSPECT_AFTER, Stage,
@@ -11,7 +11,9 @@ use crate::{
     flow::{
         Exit, Reason,
         reason::Code,
-        supervisor::{Circumstances, HEALTHY_AFTER, Next, after, ask_again_in, backoff, fenced, regressed},
+        supervisor::{
+            Circumstances, HEALTHY_AFTER, Next, SUCCESSOR_IS_HEARD_OF, after, ask_again_in, backoff, fenced, regressed,
+        },
     },
     id::{FlowId, Revision},
     moment::Moment,
@@ -19,10 +21,6 @@ use crate::{
     session::Standing,
     token::Token,
 };
-
-/// How long a node that may have missed its successor waits to hear of it before it says that the
-/// store has gone back.
-const SUCCESSOR_IS_HEARD_OF: Duration = Duration::from_secs(5);
 
 impl NodeMachine {
     // --- pipelines -----------------------------------------------------------------------------
