@@ -1,4 +1,4 @@
-//! What a running flow shows to the outside: counters and its phase. News, never truth.
+//! What a running flow shows to the outside: counters and its phase. No decision rests on them.
 
 use std::{
     sync::{

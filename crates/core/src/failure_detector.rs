@@ -1,12 +1,12 @@
-//! A dead process is not waited for: that one life of a node is gone is put to all servers, as a *motion*.
+//! A dead process is not waited for: a server that finds one incarnation of a node gone reports that to all others.
 //!
 //! When a process dies, its kernel closes its connections and refuses new ones, at once and by itself. A node that
 //! is frozen, slow, paused or cut off does neither: its kernel goes on taking connections, or says nothing. So a
-//! server *finds* a life gone when its connection was closed and its host, which took one before, refuses another.
+//! server *finds* a node gone when its connection was closed and its host, which took one before, refuses another.
 //! Nothing here measures how long a node takes: load cannot make it seem dead.
 //!
 //! What stands between two hosts may close and refuse in another one's name. So every server counts the findings for
-//! itself, one that still reaches the node lets the motion fail, and what passes is no more than a *suspicion*: it
+//! itself, one that still reaches the node outvotes them, and the result is no more than a *suspicion*: it
 //! moves what a fence protects, and ends no session.
 
 use std::{
@@ -34,7 +34,7 @@ const FRESH: Duration = Duration::from_secs(2);
 /// So long each finder waits for the one before it to write down what all have found.
 const NEXT: Duration = Duration::from_millis(50);
 
-/// One life of a node.
+/// A node under one session.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct Incarnation {
     /// Whose.
@@ -59,7 +59,7 @@ pub enum Effect {
     Dial(Incarnation),
     /// Tell every other server.
     Tell(FailureReport),
-    /// The motion has passed: write down the suspicion after that long, if nobody has done so before. If it led
+    /// Enough servers agree: write down the suspicion after that long, if nobody has done so before. If it led
     /// the store, another one has to.
     Suspect(Incarnation, Duration),
     /// Write down that it is no longer suspected: it speaks.
@@ -77,23 +77,23 @@ pub enum Dialed {
     Silent,
 }
 
-/// One server's part in all motions.
+/// One server's part in finding dead processes.
 #[derive(Debug)]
 pub struct FailureDetector {
     me: NodeName,
-    /// This process, and no former life of its node.
+    /// This process, and no former incarnation of its node.
     holder: Holder,
     /// Who speaks on which connection.
     lines: HashMap<u64, Incarnation>,
     /// Who speaks, and whose address has taken no connection yet; when it was last tried.
     strangers: BTreeMap<Incarnation, Option<Moment>>,
-    /// Whose host has taken a connection in that life. An address that never did, because it is wrong or walled off,
+    /// Whose host has taken a connection in that session. An address that never did, because it is wrong or walled off,
     /// says nothing by refusing.
     open: BTreeMap<NodeName, SessionId>,
     cases: BTreeMap<Incarnation, Suspect>,
 }
 
-/// A life that somebody takes for gone.
+/// An incarnation that a server takes for gone.
 #[derive(Debug, Default)]
 struct Suspect {
     /// Its connection to this server was closed, and it has not spoken since.
@@ -189,7 +189,7 @@ impl FailureDetector {
             self.cases.keys().filter(|incarnation| self.passes(incarnation, cluster_state)).cloned().collect();
         let heard: BTreeSet<&Incarnation> = self.lines.values().collect();
         for (incarnation, case) in &mut self.cases {
-            // A former life of this very node cannot be dialed: its address is ours.
+            // A former incarnation of this very node cannot be dialed: its address is ours.
             let every = if case.findings.is_empty() { SELDOM } else { AGAIN };
             if !heard.contains(incarnation) && incarnation.node != self.me && is_due(case.dialed, every) {
                 case.dialed = Some(now);

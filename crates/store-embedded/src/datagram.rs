@@ -1,4 +1,4 @@
-//! News between nodes, for the application: frames, one way, without answers or promises.
+//! Datagrams between nodes, for the application: frames, one way, without answers or promises.
 
 use std::{
     collections::VecDeque,

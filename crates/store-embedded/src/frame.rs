@@ -10,7 +10,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 pub(crate) const FRAME_MAX: usize = 72 * 1024 * 1024;
 /// The largest first frame, before either side knows the other.
 pub(crate) const HELLO_MAX: usize = 4 * 1024;
-/// The largest frame of the application's own news.
+/// The largest frame of the application's own datagrams.
 pub const APP_FRAME_MAX: usize = 4 * 1024 * 1024;
 
 const HEAD: usize = 4;

@@ -25,7 +25,7 @@ pub enum LinkPurpose {
     Store,
     /// One watch.
     Watch,
-    /// The application's news.
+    /// The application's datagrams.
     App,
     /// Word between servers that there is more to read.
     More,

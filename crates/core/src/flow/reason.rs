@@ -234,7 +234,7 @@ pub struct Reason {
     pub detail: String,
 }
 
-/// A reason as nodes tell it each other. The first release drops a whole push of news for one code that it
+/// A reason as nodes tell it each other. The first release drops a whole report for one code that it
 /// does not know. So a later code goes under the nearest that it does know, and by its own name beside it,
 /// where one that is not known is no error.
 #[derive(Serialize, Deserialize)]

@@ -1,7 +1,7 @@
 //! How good a node is for a flow.
 
-/// Lower is better; the order of the fields *is* the policy. Hard constraints are no part of it:
-/// a node that may not have the flow is never scored.
+/// Lower is better, field by field. Hard constraints are no part of it: a node that may not have the flow is never scored.
+/// [`Score::may_go_to`] and the early end of the layout's search rest on `group` coming before `load`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct Score {
     /// How many flows of the same spread value it has.

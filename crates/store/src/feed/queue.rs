@@ -16,7 +16,7 @@ pub const QUEUE_WEIGHT_MAX: usize = 32 * 1024 * 1024;
 /// What one queued change weighs beside its key and value.
 pub const CHANGE_WEIGHT: usize = 64;
 /// A batch is not much heavier than this (weighed like the queue), so that it fits into a frame of
-/// whoever carries it on. Only the changes of one revision are never parted, however many.
+/// the connection that carries it on. Only the changes of one revision are never parted, however many.
 pub const BATCH_WEIGHT: usize = 512 * 1024;
 
 /// What waits for a reader.

@@ -27,7 +27,7 @@ const FOR_ALL: [&str; 2] = ["/healthz", "/readyz"];
 /// Browsers ask for a password then.
 const CHALLENGE: HeaderValue = HeaderValue::from_static("Basic realm=\"tenure: any name, and a token as password\"");
 
-/// Lets callers through who may do what they ask for. Those on this machine may, and whoever calls a node that was
+/// Lets callers through who may do what they ask for. Those on this machine may, and so may any caller of a node that was
 /// told to do without protection.
 pub(super) async fn shown(State(settings): State<ApiSettings>, mut request: Request, next: Next) -> Response {
     let Some(identity) = settings.identity.as_deref().filter(|_| !settings.loopback_only) else {

@@ -100,7 +100,11 @@ fn cluster_state(app: &Shared, registry: &mut Registry) {
     };
     registry.register("cluster_flows", "Flows of the cluster by observed state", flows);
     registry.register("cluster_nodes", "Nodes that have a session", single(snapshot.records().nodes.len() as i64));
-    registry.register("cluster_revision", "Revision of this node's picture", single(snapshot.revision().0 as i64));
+    registry.register(
+        "cluster_revision",
+        "Revision of the cluster's state at this node",
+        single(snapshot.revision().0 as i64),
+    );
     let coordinator = snapshot.records().has_office(app.backend.me());
     registry.register("coordinator", "1 if this node has the office", single(i64::from(coordinator)));
 }

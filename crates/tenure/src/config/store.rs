@@ -51,7 +51,7 @@ impl JournalDatabase {
     }
 }
 
-/// A table of DynamoDB. Whoever uses it has credentials from where all AWS tools have them.
+/// A table of DynamoDB. Credentials come from where all AWS tools have them.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DynamoDbStore {
     /// The table's name.

@@ -164,7 +164,7 @@ impl Backend for ServerBackend {
     fn ready(&self) -> Result<(), String> {
         let status = *self.node.status().borrow();
         if !self.read_model.snapshot().is_complete() {
-            return Err("the picture of the cluster is not complete yet".to_owned());
+            return Err("the cluster's state is not read completely yet".to_owned());
         }
         match status.standing {
             Standing::Live => Ok(()),

@@ -1,4 +1,4 @@
-//! What a server hears of other nodes: their news, and the ends of their connections, of which
+//! What a server hears of other nodes: their reports, and the ends of their connections, of which
 //! [`tenure_core::failure_detector`] makes suspicions.
 
 use std::{sync::Arc, time::Duration};

@@ -1,4 +1,4 @@
-//! Turns what a node knows of its flows into news, and pushes it.
+//! Turns what a node knows of its flows into reports, and pushes them.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -32,7 +32,7 @@ const SWEEP: Duration = Duration::from_secs(1);
 /// How many flows one push holds; a larger one is cut into several.
 const PUSH_MAX: usize = 1000;
 
-/// Where news goes: to every server, one-way.
+/// Where reports go: to every server, one-way.
 pub type Push = Arc<dyn Fn(NodeReport) + Send + Sync>;
 
 /// Set when a connection to a server was opened, which may have heard nothing yet; the task that tells it everything

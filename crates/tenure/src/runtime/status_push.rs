@@ -1,4 +1,4 @@
-//! How nodes reach each other: news travels one-way, into this server's own read model and to every other server.
+//! How nodes reach each other: reports travel one-way, into this server's own read model and to every other server.
 
 use std::{
     collections::HashMap,
@@ -48,7 +48,7 @@ const NEXT_DIAL: Duration = Duration::from_millis(5);
 /// The lines to the other servers, by address.
 type Senders = Arc<Mutex<HashMap<String, StatusSender>>>;
 
-/// Where a node's news goes, whether somebody new listens there, and who else can be reached. `read_model` is this
+/// Where a node's reports go, whether somebody new listens there, and who else can be reached. `read_model` is this
 /// node's own, if it is a server.
 pub fn out(engine: Engine, world: Arc<dyn World>, read_model: Option<ReadModel>) -> (Push, Newcomers, Neighbourhood) {
     let (senders, newcomers): (Senders, Newcomers) = Default::default();
@@ -66,7 +66,7 @@ pub fn out(engine: Engine, world: Arc<dyn World>, read_model: Option<ReadModel>)
     // The node's loop writes nothing down and waits for no reader of the model.
     let push: Push = Arc::new(move |push| {
         if line.try_send(push).is_err() {
-            debug!("news is dropped, because the former is not told yet");
+            debug!("a report is dropped, because the one before it is not sent yet");
         }
     });
     (push, newcomers, neighbourhood)
@@ -75,7 +75,7 @@ pub fn out(engine: Engine, world: Arc<dyn World>, read_model: Option<ReadModel>)
 fn tell_all(senders: &Senders, push: &impl Serialize) {
     let frame = match serde_json::to_vec(push) {
         Ok(frame) => frame,
-        Err(error) => return warn!(%error, "news cannot be written down"),
+        Err(error) => return warn!(%error, "a report cannot be encoded"),
     };
     for sender in senders.lock().unwrap_or_else(PoisonError::into_inner).values() {
         sender(frame.clone());
@@ -122,7 +122,7 @@ fn read(line: u64, frame: &[u8]) -> Option<Heard> {
     if let Ok(status) = serde_json::from_slice(frame) {
         return Some(Heard::Catalog(status));
     }
-    // News is soft: a push of another version is passed over, and the next one may do.
+    // Reports are soft state: a push of another version is passed over, and the next one may do.
     let unreadable = |error| debug!(%error, "a report that this version cannot read");
     serde_json::from_slice(frame).map(Heard::Found).map_err(unreadable).ok()
 }

@@ -12,7 +12,7 @@ pub struct EventView {
     pub id: String,
     /// What kind, such as `flow.assigned`.
     pub kind: String,
-    /// The revision it happened at; null for news.
+    /// The revision it happened at; null for what a node reported.
     pub revision: Option<u64>,
     /// The flow it is about.
     pub flow: Option<String>,

@@ -165,7 +165,7 @@ pub struct HolderView {
 /// Why a flow is where it is.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct WhyView {
-    /// `new`, `holder_gone`, `released`, `draining`, `balance`, `busy`, `requirement`, `asked`, `close`.
+    /// Such as `new`, `holder_gone` or `balance`; `tenure explain --reasons` lists them all.
     pub code: String,
     /// The node it left.
     pub node: Option<String>,
