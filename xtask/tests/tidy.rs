@@ -187,20 +187,43 @@ const SHARED: [(&str, &str); 9] = [
     ("Value", "what a record holds: in the store, and in a document"),
 ];
 
-#[test]
-fn one_type_name_says_one_thing() {
+/// Whether it is public, and the name of the type that a line defines.
+fn defined(line: &str) -> Option<(bool, &str)> {
+    let line = line.trim_start();
+    let rest = ["pub ", "pub(crate) ", "pub(super) ", ""].into_iter().find_map(|it| line.strip_prefix(it))?;
+    let (kind, rest) = rest.split_once(' ')?;
+    let name = rest.split(|c: char| !c.is_alphanumeric()).next()?;
+    let is_public = line.starts_with("pub ");
+    // A private `type` is mostly an associated one, whose name is its trait's.
+    (matches!(kind, "struct" | "enum" | "trait") || kind == "type" && line.starts_with("pub"))
+        .then_some((is_public, name))
+}
+
+/// The names of the product's types that several files define, and those files.
+fn defined_twice(counts: impl Fn(bool, &str) -> bool) -> BTreeMap<String, BTreeSet<String>> {
     let mut found: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for (path, text) in sources().iter().filter(|(path, _)| path.starts_with("crates/") && path.contains("/src/")) {
-        for line in product(text).lines().filter_map(|line| line.trim_start().strip_prefix("pub ")) {
-            let mut words = line.split(|c: char| !c.is_alphanumeric() && c != '_');
-            if let (Some("struct" | "enum" | "trait" | "type"), Some(name)) = (words.next(), words.next()) {
-                found.entry(name.to_owned()).or_default().insert(path.clone());
-            }
+        for (_, name) in product(text).lines().filter_map(defined).filter(|(is_public, name)| counts(*is_public, name))
+        {
+            found.entry(name.to_owned()).or_default().insert(path.clone());
         }
     }
-    let several: Vec<_> = found.into_iter().filter(|(_, paths)| paths.len() > 1).collect();
-    let names: Vec<&str> = several.iter().map(|(name, _)| name.as_str()).collect();
+    found.retain(|_, paths| paths.len() > 1);
+    found
+}
+
+#[test]
+fn one_type_name_says_one_thing() {
+    let several = defined_twice(|is_public, _| is_public);
+    let names: Vec<&str> = several.keys().map(String::as_str).collect();
     assert_eq!(names, SHARED.map(|(name, _)| name), "{several:#?}");
+}
+
+#[test]
+fn a_word_that_fits_anything_names_one_type_even_in_private() {
+    let vague = ["Answer", "Change", "Cluster", "Order", "Place", "Seen", "Stage"];
+    let several = defined_twice(|_, name| vague.contains(&name));
+    assert!(several.is_empty(), "{several:#?}: say whose, or of what");
 }
 
 #[test]
@@ -213,6 +236,14 @@ fn no_type_is_named_by_a_metaphor() {
             ("Picture", "say cluster state, snapshot or image"),
         ],
     );
+    let metaphors = [
+        "Aside", "Deed", "Drive", "Duty", "Ear", "Home", "Keeper", "Life", "Look", "Motion", "News", "Pulse", "Rooms",
+        "Scene", "Seat", "Sight", "Verdict", "Want", "Wish",
+    ];
+    for (path, text) in sources().iter().filter(|(path, _)| path.starts_with("crates/") && path.contains("/src/")) {
+        let named = text.lines().filter_map(defined).find(|(_, name)| metaphors.contains(name));
+        assert_eq!(named, None, "{path}: take the field's word");
+    }
 }
 
 #[test]
@@ -239,5 +270,22 @@ fn only_one_place_reads_the_clock_for_decisions() {
     refuse(
         |path| path.starts_with("crates/tenure/src/runtime/") && !path.ends_with("/clock.rs"),
         &[("Instant::now", "runtime::clock::now runs through suspension"), ("clock_gettime", "runtime::clock::now")],
+    );
+}
+
+#[test]
+fn the_time_of_day_is_read_only_where_the_architecture_says() {
+    let allowed = [
+        "crates/aws/",                          // signatures and credentials have dates
+        "crates/fleet/",                        // no part of a node
+        "crates/connect/src/source/refusal.rs", // `Retry-After`
+        "crates/tenure/src/calendar.rs",        // times for people, and the numbers of downtimes
+        "crates/tenure/src/cli/",               // times for people
+        "crates/tenure/src/identity/access.rs", // tokens end on a day
+        "crates/tenure/src/runtime/engine.rs",  // a restore's new numbers
+    ];
+    refuse(
+        |path| path.starts_with("crates/") && path.contains("/src/") && !allowed.iter().any(|it| path.starts_with(it)),
+        &[("SystemTime::now", "the clocks of machines disagree; measure a span with runtime::clock")],
     );
 }
