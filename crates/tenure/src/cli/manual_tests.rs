@@ -120,6 +120,26 @@ fn every_example_of_settings_is_taken() {
     }
 }
 
+#[test]
+fn the_table_of_settings_has_flags_that_exist_and_the_defaults_that_hold() {
+    let page = read("docs/operating.md");
+    let help = parsed("tenure up --help").err().unwrap().to_string();
+    let quoted = |cell: &str| cell.split('`').skip(1).step_by(2).map(str::to_owned).collect::<Vec<_>>();
+    let mut defaults = String::new();
+    for row in page.lines().filter(|line| line.starts_with("| `--")) {
+        let cells: Vec<&str> = row.split('|').collect();
+        let flags = quoted(cells[1]);
+        flags.iter().for_each(|flag| assert!(help.contains(&format!("{flag} ")), "{flag}"));
+        for (flag, default) in flags.iter().zip(quoted(cells[2])) {
+            let value = if default.parse::<u64>().is_ok() { default } else { format!("{default:?}") };
+            defaults += &format!("{} = {value}\n", &flag[2..]);
+        }
+    }
+    assert_eq!(defaults.lines().count(), 6, "{defaults}");
+    let checked = |text: &str| RawConfig::from_text("docs/operating.md", text).unwrap().check().unwrap();
+    assert_eq!(checked(&defaults), checked(""));
+}
+
 /// The table of reasons is what the code says.
 #[test]
 fn the_manual_has_every_reason() {

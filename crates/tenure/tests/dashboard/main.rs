@@ -95,6 +95,18 @@ async fn a_flow_is_found_opened_and_suspended_by_keyboard_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_search_takes_a_reason_in_both_spellings() {
+    let mut bed = Bed::with_arguments(&["all"], &["--capacity", "1"], &FeedPlan::new(3)).await;
+    let documents: Vec<_> = (0..3).map(|feed| bed.document(feed)).collect();
+    assert_eq!(bed.api().apply(&documents).await.expect("they are applied").failed, 0);
+    let mut page = page_of(&bed, 0).await;
+    for (code, found) in [("no_node", "2 flows found"), ("FENCED", "0 flows found"), ("NO_NODE", "2 flows found")] {
+        page.eval(&format!("location.hash = 'q=reason%3D{code}'")).await;
+        page.shows("list", &[found], PATIENCE).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_page_whose_server_is_frozen_turns_grey_and_leads_to_others() {
     let mut bed = Bed::new(3, 0, &FeedPlan::new(30)).await;
     bed.run_feeds(0..30).await;
