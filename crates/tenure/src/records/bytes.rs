@@ -41,7 +41,8 @@ impl std::error::Error for Undecodable {}
 
 #[cfg(test)]
 mod tests {
-    use tenure_core::record::Cordon;
+    use serde_json::{Value, json};
+    use tenure_core::record::{Assignment, Cordon, Flow};
 
     use super::*;
 
@@ -51,5 +52,26 @@ mod tests {
         assert!(decode::<Cordon>(b"2 \"draining\"").unwrap_err().why.contains("does not know"));
         assert!(decode::<Cordon>(b"1 \"drain\"").is_err());
         assert!(decode::<Cordon>(b"").is_err());
+    }
+
+    /// These fields have defaults, so under another name they would be lost in silence.
+    #[test]
+    fn fields_are_stored_under_the_names_of_the_first_release() {
+        fn rewritten<T: Serialize + DeserializeOwned>(stored: &Value) -> Value {
+            serde_json::to_value(decode::<T>(format!("1 {stored}").as_bytes()).unwrap()).unwrap()
+        }
+        let document = json!({ "id": "a", "source": { "tcp": { "address": "h:1" } }, "codec": { "lines": {} }, "sink": { "stdout": {} } });
+        let flow = json!({
+            "document": document, "desired": "run", "origin": 0, "restarts": 0,
+            "wish": "n2", "earlier": [{ "document": document, "until": 7 }],
+        });
+        let flow = rewritten::<Flow>(&flow);
+        assert_eq!((&flow["wish"], &flow["earlier"][0]["until"]), (&json!("n2"), &json!(7)));
+        let quiet = json!({ "before": 7, "alone": true });
+        let assignment = json!({
+            "node": "n1", "session": 3, "token": { "lineage": 1, "epoch": 1, "attempt": 0 }, "purpose": "run", "phase": "held", "generation": 9,
+            "why": "new", "quiet": quiet, "past": [],
+        });
+        assert_eq!(rewritten::<Assignment>(&assignment)["quiet"], quiet);
     }
 }
