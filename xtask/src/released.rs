@@ -74,6 +74,7 @@ fn unpack(source: &Path) -> Result<(), Failed> {
 fn build(program: &Path) -> Result<(), Failed> {
     let mut line = vec!["build", "--workspace", "--bin", "tenure", "--test", "tidy", "--locked"];
     line.extend(["--manifest-path", "target/released/source/Cargo.toml", "--target-dir", "target"]);
+    line.extend(["--config", "profile.dev.lto='off'"]);
     let plain = |name| ["opt-level=0", "debug=false"].map(|how| format!("profile.dev.package.{name}.{how}"));
     let plain: Vec<String> = UNSHARED.iter().flat_map(plain).collect();
     line.extend(plain.iter().flat_map(|how| ["--config", how]));
