@@ -69,6 +69,14 @@ impl Program {
             Program::Tested => "target/debug/tenure",
         }
     }
+
+    /// What packs the tarball, and how the Debian package is packed: small for people, quickly for a trial.
+    fn packing(&self) -> (&'static str, &'static str) {
+        match self {
+            Program::Release => ("gzip -9n", "-Zxz"),
+            Program::Tested => ("gzip -1n", "-Znone"),
+        }
+    }
 }
 
 /// Makes them in `target/dist` and tries them. CI takes the program that its tests have made, and builds none.
@@ -81,8 +89,9 @@ pub(crate) fn dist(program: &Program) -> Result<(), Failed> {
     gather(program.file(), &files)?;
     // The same commit makes the same files, whenever that is.
     let time = ask(root(), "git", &["log", "-1", "--format=%ct"])?;
-    let tarball = tarball(&name, &time)?;
-    let package = debian_package(&files, &time)?;
+    let (gzip, compression) = program.packing();
+    let tarball = tarball(&name, &time, gzip)?;
+    let package = debian_package(&files, &time, compression)?;
     attempt(&["tar", "-xzf", &tarball, "-C"], &format!("{name}/tenure"))?;
     attempt(&["dpkg-deb", "-x", &package], "usr/bin/tenure")?;
     println!();
@@ -110,16 +119,16 @@ fn gather(program: &str, files: &str) -> Result<(), Failed> {
     Ok(())
 }
 
-fn tarball(name: &str, time: &str) -> Result<String, Failed> {
+fn tarball(name: &str, time: &str, gzip: &str) -> Result<String, Failed> {
     let (tarball, mtime) = (format!("{OUT}/{name}.tar.gz"), format!("--mtime=@{time}"));
     let same =
         ["--sort=name", "--format=gnu", "--owner=0", "--group=0", "--numeric-owner", "--mode=u=rwX,go=rX", &mtime];
-    let line = [&same[..], &["-I", "gzip -9n", "-cf", &tarball, "-C", OUT, name]].concat();
+    let line = [&same[..], &["-I", gzip, "-cf", &tarball, "-C", OUT, name]].concat();
     run("tarball", "tar", &line)?;
     Ok(tarball)
 }
 
-fn debian_package(files: &str, time: &str) -> Result<String, Failed> {
+fn debian_package(files: &str, time: &str, compression: &str) -> Result<String, Failed> {
     for (from, table) in [(files, &INSTALLED[..]), ("packaging/debian", &CONTROL)] {
         for (name, mode, place) in table {
             ask(root(), "install", &["-D", "-m", mode, &format!("{from}/{name}"), &format!("{STAGE}/{place}")])?;
@@ -139,7 +148,7 @@ fn debian_package(files: &str, time: &str) -> Result<String, Failed> {
         .replace("{glibc}", &glibc(files)?);
     fs::write(&control, text).map_err(|error| failed(STAGE, &error))?;
     let package = format!("{OUT}/tenure_{VERSION}_{architecture}.deb");
-    let line = ["--root-owner-group", "--build", STAGE, &package];
+    let line = ["--root-owner-group", compression, "--build", STAGE, &package];
     run_with("Debian package", "dpkg-deb", &line, &[("SOURCE_DATE_EPOCH", time)])?;
     fs::remove_dir_all(Path::new(root()).join(STAGE)).map_err(|error| failed(STAGE, &error))?;
     Ok(package)

@@ -13,7 +13,7 @@ mod released;
 mod selection;
 mod steps;
 
-use std::process::ExitCode;
+use std::{process::ExitCode, thread, time::Instant};
 
 use dist::Program;
 use steps::{Failed, run};
@@ -28,8 +28,8 @@ The project's chores.
                        else says which are missing
   cargo xtask lint     formatting, clippy, documentation; changes nothing
   cargo xtask ci       what CI does, on one build: lint, the bank's patches, test, some seeds of the simulator,
-                       dist; with `--long` also a release build, its packages, 2,000 seeds, and chaos: an hour
-                       more
+                       dist; with `--long` the largest tests whole, a release build, its packages, 2,000 seeds, and
+                       chaos: an hour more
   cargo xtask sim      the simulator: the same seed twice, every seed that ever failed, new ones, 200 with a catalog,
                        200 with transfers; `cargo xtask sim 2000..4000` for others than the first 500
   cargo xtask bugs     puts each deliberate bug of the bank into a scratch copy and has the simulator
@@ -63,6 +63,7 @@ output is in target/tests while they are at work. To run one of them:
 ";
 
 fn main() -> ExitCode {
+    let began = Instant::now();
     let word = std::env::args().nth(1).unwrap_or_default();
     let rest: Vec<String> = std::env::args().skip(2).collect();
     let done = match word.as_str() {
@@ -70,7 +71,7 @@ fn main() -> ExitCode {
             print!("{HELP}");
             Ok(())
         }
-        "test" => test(&[]),
+        "test" => test(&[], || Ok(())),
         "lint" => lint(),
         "ci" => ci(rest.iter().any(|word| word == "--long")),
         "sim" => sim(rest.first().map_or("0..500", String::as_str)),
@@ -95,7 +96,7 @@ fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
-    steps::tell_times();
+    steps::tell_times(began.elapsed());
     match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(Failed(why)) => {
@@ -105,7 +106,8 @@ fn main() -> ExitCode {
     }
 }
 
-fn test(sizes: &[(&str, &str)]) -> Result<(), Failed> {
+/// `meanwhile` runs once everything is built and measured, beside the tests that mostly wait.
+fn test(sizes: &[(&str, &str)], meanwhile: fn() -> Result<(), Failed>) -> Result<(), Failed> {
     debian::ensure_packages()?;
     steps::raise_open_files();
     // Before the build: both put their program into the same place.
@@ -128,7 +130,11 @@ fn test(sizes: &[(&str, &str)]) -> Result<(), Failed> {
     let told = [(released::VARIABLE, released.as_str()), program].into_iter().chain(sizes.iter().copied()).chain(local);
     let told: Vec<(&str, &str)> = told.collect();
     lanes::run("tests that measure", measuring, 1, &told)?;
-    lanes::run("tests", others, lanes::at_once()?, &told)
+    let at_once = lanes::at_once()?;
+    thread::scope(|scope| {
+        let beside = scope.spawn(meanwhile);
+        lanes::run("tests", others, at_once, &told).and(beside.join().expect("a step does not panic"))
+    })
 }
 
 fn browser(which: &str) -> Result<(), Failed> {
@@ -176,9 +182,10 @@ fn seeds_from(first: u64, count: u64) -> String {
     format!("{first}..{}", first + count)
 }
 
-/// The largest process tests are smaller in CI: `cargo xtask test` runs them whole.
+/// The largest process tests are smaller in CI: `cargo xtask test` and `ci --long` run them whole.
 const CI_SIZES: &[(&str, &str)] = &[
-    ("TENURE_TEST_FREEZES", "8"),
+    ("TENURE_TEST_FEEDS", "300"),
+    ("TENURE_TEST_FREEZES", "6"),
     ("TENURE_TEST_OUTAGE", "20"),
     ("TENURE_TEST_SERVICES", "1000"),
     ("TENURE_TEST_TRANSFERS", "100"),
@@ -191,11 +198,7 @@ fn ci(long: bool) -> Result<(), Failed> {
     bank::check()?;
     dynamodb::program()?;
     mongodb::program()?;
-    test(CI_SIZES)?;
-    run("the same seed twice", SIM, &["twice", "--seeds", "0..2"])?;
-    run("chaos, then peace", SIM, &["run", "--file", "sim/seeds.txt", "--seeds", "0..10"])?;
-    run("lists that lie", SIM, &["run", "--seeds", &seeds_from(bank::CATALOG_SEED, 4)])?;
-    run("transfers", SIM, &["run", "--seeds", &seeds_from(bank::TRANSFER_SEED, 4)])?;
+    test(if long { &[] } else { CI_SIZES }, some_seeds)?;
     dist::dist(&Program::Tested)?;
     if long {
         sim("0..2000")?;
@@ -205,6 +208,15 @@ fn ci(long: bool) -> Result<(), Failed> {
         run("chaos", "cargo", &minutes)?;
     }
     Ok(())
+}
+
+/// A share of each hunt, in the time that other processes leave unused.
+fn some_seeds() -> Result<(), Failed> {
+    let sim = |step, args: &[&str]| run(step, "nice", &[&["-n", "19", SIM], args].concat());
+    sim("meanwhile: the same seed twice", &["twice", "--seeds", "0..2"])?;
+    sim("meanwhile: chaos, then peace", &["run", "--file", "sim/seeds.txt", "--seeds", "0..10"])?;
+    sim("meanwhile: lists that lie", &["run", "--seeds", &seeds_from(bank::CATALOG_SEED, 4)])?;
+    sim("meanwhile: transfers", &["run", "--seeds", &seeds_from(bank::TRANSFER_SEED, 4)])
 }
 
 const BENCHMARKS: [&str; 8] =

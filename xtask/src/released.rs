@@ -64,8 +64,8 @@ fn unpack(source: &Path) -> Result<(), Failed> {
     fs::create_dir_all(source).map_err(failed)?;
     let (tar, source) = (source.with_extension("tar"), source.to_string_lossy());
     let tar_name = tar.to_string_lossy();
-    run_with("the first release", "git", &["archive", "--format=tar", "-o", &tar_name, COMMIT], &[])?;
-    run_with("the first release", "tar", &["-xf", &tar_name, "-C", &source], &[])?;
+    run_with("the first release: archive", "git", &["archive", "--format=tar", "-o", &tar_name, COMMIT], &[])?;
+    run_with("the first release: sources", "tar", &["-xf", &tar_name, "-C", &source], &[])?;
     fs::remove_file(&tar).map_err(failed)
 }
 

@@ -43,15 +43,15 @@ pub(crate) fn took(step: &str, time: Duration) -> u64 {
     time.as_secs()
 }
 
-/// Says what each step of a longer chore took.
-pub(crate) fn tell_times() {
+/// Says what each step of a longer chore took. Some run beside each other, so their sum is not the whole.
+pub(crate) fn tell_times(whole: Duration) {
     let took = TOOK.lock().unwrap_or_else(PoisonError::into_inner);
     if took.len() < 3 {
         return;
     }
     println!("\n--- seconds by step");
     took.iter().for_each(|(step, seconds)| println!("{seconds:>6}  {step}"));
-    println!("{:>6}  in all", took.iter().map(|(_, seconds)| seconds).sum::<u64>());
+    println!("{:>6}  in all", whole.as_secs());
 }
 
 /// A program as a person would start it. `cargo run` says in the environment which package it runs, and `ring` is built
