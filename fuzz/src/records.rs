@@ -1,4 +1,4 @@
-//! What the store gives back, and what nodes tell each other: keys, records, news.
+//! What the store gives back, and what nodes tell each other: keys, records, reports.
 
 use serde::{Serialize, de::DeserializeOwned};
 use tenure::{
@@ -89,7 +89,7 @@ fn again<T: Serialize + DeserializeOwned + PartialEq + std::fmt::Debug>(bytes: &
     true
 }
 
-/// Pushes of news, one per line, in the order in which they come.
+/// Reports, one per line, in the order in which they come.
 pub(crate) fn status_push(data: &[u8]) {
     let mut statuses = Statuses::default();
     let mut now = Moment(1000);

@@ -1,4 +1,4 @@
-//! The connections between nodes, as their kernels keep them: news goes to every server, one-way, late, twice or not
+//! The connections between nodes, as their kernels keep them: reports go to every server, one-way, late, twice or not
 //! at all; those of a process that dies are closed, and its machine refuses new ones.
 
 use std::{
@@ -30,7 +30,7 @@ use crate::{
     net::{Net, Place},
 };
 
-/// One in so many pushes of news arrives twice.
+/// One in so many reports arrives twice.
 const NEWS_TWICE_ONE_IN: u64 = 50;
 /// More than can be on its way to one server.
 const WAITING: usize = 10_000;
@@ -74,7 +74,7 @@ impl Lines {
         self.tell_all(machine, pid, 1, |line| Heard::Closed { line });
     }
 
-    /// Where the news of a process goes; `read_model` is its own, if it is a server.
+    /// Where the reports of a process go; `read_model` is its own, if it is a server.
     pub fn push(&self, machine: usize, pid: Pid, world: Arc<dyn World>, read_model: Option<ReadModel>) -> Push {
         let this = self.clone();
         Arc::new(move |report: NodeReport| {

@@ -9,7 +9,7 @@
 //! 4. [`session`], [`grant`]: may I still act, and the right to write.
 //! 5. [`placement`]: which node runs what, and why.
 //! 6. [`node`], [`coordinator`]: the two machines.
-//! 7. [`failure`]: how servers agree that a process is gone.
+//! 7. [`failure_detector`]: how servers agree that a process is gone.
 //! 8. [`upstream`]: how fast connections to one host are opened.
 //! 9. [`catalog`]: how flows follow a list of feeds.
 //! 10. [`director`]: where services and flows are, without a store.

@@ -1,4 +1,4 @@
-//! Servers that have no cluster yet, all told the same: they ask each other, and [`formation`](crate::formation) decides.
+//! Servers that have no cluster yet, all told the same: they ask each other, and [`crate::formation`] decides.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,6 +1,6 @@
 //! A connection for questions and answers: many under way at once, each with a number.
 //!
-//! [`Line`] is the asking end. It connects when it is first needed, and again (not too often) when
+//! [`Rpc`] is the asking end. It connects when it is first needed, and again (not too often) when
 //! the connection broke. A caller may give up at any moment without harm to the connection. A
 //! connection on which an answer is due and nothing at all has been heard for a while is dead and
 //! is dropped: TCP alone would keep it for minutes. [`serve`] is the answering end; while it works
