@@ -210,9 +210,10 @@ fn ci(long: bool) -> Result<(), Failed> {
     Ok(())
 }
 
-/// A share of each hunt, in the time that other processes leave unused.
+/// A share of each hunt, in the time that other processes leave unused. At the lowest priority a seed could starve for
+/// the ten minutes after which it counts as hanging.
 fn some_seeds() -> Result<(), Failed> {
-    let sim = |step, args: &[&str]| run(step, "nice", &[&["-n", "19", SIM], args].concat());
+    let sim = |step, args: &[&str]| run(step, "nice", &[&["-n", "10", SIM], args].concat());
     sim("meanwhile: the same seed twice", &["twice", "--seeds", "0..2"])?;
     sim("meanwhile: chaos, then peace", &["run", "--file", "sim/seeds.txt", "--seeds", "0..10"])?;
     sim("meanwhile: lists that lie", &["run", "--seeds", &seeds_from(bank::CATALOG_SEED, 4)])?;
