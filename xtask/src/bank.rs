@@ -49,6 +49,10 @@ const BANKS: &[Bank] = &[
     },
 ];
 
+/// A bug's known seed takes seconds without optimisation; optimising these takes over a minute a bug.
+const UNOPTIMISED: [&str; 4] =
+    ["tenure-store-embedded", "tenure-store-journal", "tenure-sim-embedded", "tenure-sim-journal"];
+
 /// Every one is found within so many seeds.
 const SEEDS: u64 = 1_000;
 
@@ -250,6 +254,7 @@ fn build(bank: &Bank, tree: &Path, scratch: &Path) -> Result<Result<PathBuf, Str
         .env("CARGO_TARGET_DIR", &target)
         .env("CARGO_PROFILE_DEV_DEBUG", "false")
         .args(["build", "--quiet", "--locked", "-p", bank.package])
+        .args(UNOPTIMISED.map(|name| format!("--config=profile.dev.package.{name}.opt-level=0")))
         .output()
         .map_err(failed)?;
     if !built.status.success() {
