@@ -70,7 +70,7 @@ fn unpack(source: &Path) -> Result<(), Failed> {
 }
 
 /// Beside what is built of this release, and chosen like it, so that the libraries are the same ones: a test has to be
-/// among what is built, and the smallest will do. What is built for it alone is not optimised.
+/// among what is built, and the smallest will do. The larger crates built for it alone are not optimised.
 fn build(program: &Path) -> Result<(), Failed> {
     let mut line = vec!["build", "--workspace", "--bin", "tenure", "--test", "tidy", "--locked"];
     line.extend(["--manifest-path", "target/released/source/Cargo.toml", "--target-dir", "target"]);
