@@ -63,9 +63,15 @@ const NAMED_MAX: usize = 3;
 pub struct Release(pub u16, pub u16, pub u16);
 
 impl Release {
-    /// The release that a node's record names. What names none is taken for the oldest: to give it less than
-    /// it can read costs a field for a while, and to give it more costs a flow.
+    /// Parses the version in a node's record. A pre-release or build suffix is ignored, so `0.3.0-rc1` is 0.3.0.
+    ///
+    /// A malformed version counts as the oldest release. Underestimating a node only delays the use of a new field,
+    /// whereas overestimating it stops a flow.
     pub fn of(version: &str) -> Release {
+        let version = match version.split_once(['-', '+']) {
+            Some((numbers, suffix)) if !suffix.is_empty() => numbers,
+            _ => version,
+        };
         let parts: Vec<u16> = version.split('.').map_while(|part| part.parse().ok()).collect();
         match parts[..] {
             [major, minor, patch] => Some(Release(major, minor, patch)).filter(|it| it.to_string() == version),
@@ -199,10 +205,22 @@ mod tests {
     #[test]
     fn a_version_that_tells_nothing_counts_as_the_oldest() {
         let skips = sqlite(json!({ "on_conflict": "update" }));
-        for odd in ["", "simulated", "0.2", "0.2.0.1", "0.2.0-rc1", "+0.2.0", "0.02.0", "0.2.x", "0.2.99999"] {
+        for odd in ["", "simulated", "0.2", "0.2.0.1", "0.2-rc1", "0.2.0-", "+0.2.0", "0.02.0", "0.2.x", "0.2.99999"] {
             assert_eq!(Release::of(odd), Release::default(), "{odd:?}");
             assert!(refused(&skips, &[odd]).is_some(), "{odd:?}");
         }
+    }
+
+    #[test]
+    fn a_release_candidate_counts_as_its_release() {
+        let skips = sqlite(json!({ "on_conflict": "skip" }));
+        let node = NodeName::new("n1").unwrap();
+        for version in ["0.3.0-rc1", "0.3.0-rc.1", "0.3.0-alpha-2", "0.3.0+g585f761", "0.3.0-rc1+build.5"] {
+            assert_eq!(Release::of(version), Release(0, 3, 0), "{version}");
+            assert_eq!(refused(&skips, &[version]), None, "{version}");
+            assert_eq!(unread_catalogs([(&node, version)].into_iter()), None, "{version}");
+        }
+        assert!(refused(&skips, &["0.1.0-rc1"]).unwrap().starts_with("n1 (release 0.1.0-rc1) cannot read"));
     }
 
     #[test]
