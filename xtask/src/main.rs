@@ -84,7 +84,8 @@ fn main() -> ExitCode {
         "fuzz" => fuzz::fuzz(&rest),
         "dist" if rest.iter().any(|word| word == "--tested") => dist::dist(&Program::Tested),
         "dist" => dist::dist(&Program::Release),
-        "released" => released::program().map(|program| println!("{}={program}", released::VARIABLE)),
+        "released" => released::named(rest.first().map_or("", String::as_str))
+            .and_then(|release| release.program().map(|program| println!("{}={program}", release.variable()))),
         "dynamodb" => dynamodb::program().map(|program| println!("{}={program}", dynamodb::VARIABLE)),
         "mongodb" => mongodb::program().map(|program| println!("{}={program}", mongodb::VARIABLE)),
         "" | "help" | "-h" | "--help" => {
@@ -110,8 +111,8 @@ fn main() -> ExitCode {
 fn test(sizes: &[(&str, &str)], meanwhile: fn() -> Result<(), Failed>) -> Result<(), Failed> {
     debian::ensure_packages()?;
     steps::raise_open_files();
-    // Before the build: both put their program into the same place.
-    let released = released::program()?;
+    let released = released::RELEASES.iter().map(|release| Ok((release.variable(), release.program()?)));
+    let released = released.collect::<Result<Vec<_>, Failed>>()?;
     // Neither is free software, or in Debian: whoever runs the tests decides. CI installs both.
     let servers =
         [("dynamodb", dynamodb::VARIABLE, dynamodb::installed()), ("mongodb", mongodb::VARIABLE, mongodb::installed())];
@@ -127,7 +128,8 @@ fn test(sizes: &[(&str, &str)], meanwhile: fn() -> Result<(), Failed>) -> Result
     let program = ("TENURE_CHAOS_PROGRAM", concat!(env!("CARGO_MANIFEST_DIR"), "/../target/debug/tenure"));
     let (measuring, others) = selection::test_files(&missing)?;
     let local = servers.iter().map(|(_, variable, found)| (*variable, found.as_deref().unwrap_or_default()));
-    let told = [(released::VARIABLE, released.as_str()), program].into_iter().chain(sizes.iter().copied()).chain(local);
+    let told = released.iter().map(|(variable, program)| (variable.as_str(), program.as_str()));
+    let told = told.chain([program]).chain(sizes.iter().copied()).chain(local);
     let told: Vec<(&str, &str)> = told.collect();
     lanes::run("tests that measure", measuring, 1, &told)?;
     let at_once = lanes::at_once()?;

@@ -1,89 +1,94 @@
-//! The program of the first release (0.1.0), built once from the repository's own history: what people built on it
-//! is tested with it.
+//! The binaries of earlier releases, which the compatibility tests run beside this one.
 
-use std::{fs, io, path::Path, process::Stdio};
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+    process::Stdio,
+};
 
-use crate::steps::{self, Failed, root, run_with};
+use crate::steps::{self, Failed, root, run, run_with};
 
-/// Where the tests look for it. Who has one already says so here.
-pub(crate) const VARIABLE: &str = "TENURE_RELEASED_PROGRAM";
-const COMMIT: &str = "e3270f691d0a2a20f458ba33c24551dce0f9dbe9";
-/// Its larger crates, and the larger libraries that it uses with other features than we do.
-const UNSHARED: &[&str] = &[
-    "tenure",
-    "tenure-connect",
-    "tenure-core",
-    "tenure-store",
-    "tenure-store-embedded",
-    "axum",
-    "encoding_rs",
-    "h2",
-    "hyper-util",
-    "openraft",
-    "reqwest",
-    "rustls",
-    "serde-saphyr",
-    "time",
-    "tokio-postgres",
-    "tracing-subscriber",
-    "tungstenite",
+/// An earlier release.
+pub(crate) struct Release {
+    pub(crate) version: &'static str,
+    commit: &'static str,
+}
+
+/// All releases, oldest first.
+pub(crate) const RELEASES: &[Release] = &[
+    Release { version: "0.1.0", commit: "e3270f691d0a2a20f458ba33c24551dce0f9dbe9" },
+    Release { version: "0.2.0", commit: "585f7613d493905171510ac17f147198375fc1b9" },
 ];
 
-/// Where it is, after it was built if need be.
-pub(crate) fn program() -> Result<String, Failed> {
-    if let Ok(program) = std::env::var(VARIABLE) {
-        return Ok(program);
-    }
-    let dir = Path::new(root()).join("target/released");
-    let program = dir.join("tenure-0.1.0");
-    if !program.is_file() {
-        let source = dir.join("source");
-        unpack(&source)?;
-        build(&program).and_then(|()| fs::remove_dir_all(&source).map_err(failed))?;
-    }
-    let program = program.canonicalize().map_err(failed)?;
-    Ok(program.to_string_lossy().into_owned())
+/// The release with this version.
+pub(crate) fn named(version: &str) -> Result<&'static Release, Failed> {
+    RELEASES.iter().find(|release| release.version == version).ok_or_else(|| {
+        let known: Vec<&str> = RELEASES.iter().map(|release| release.version).collect();
+        Failed(format!("there is no release {version:?}; name one of {}", known.join(", ")))
+    })
 }
 
-fn unpack(source: &Path) -> Result<(), Failed> {
-    let known = steps::command("git")
-        .args(["cat-file", "-e", &format!("{COMMIT}^{{commit}}")])
-        .current_dir(root())
-        .stderr(Stdio::null())
-        .status();
-    if !known.is_ok_and(|status| status.success()) {
-        return Err(Failed(format!(
-            "release 0.1.0 is commit {COMMIT}, and this clone does not have it; `git fetch --unshallow` brings it, or \
-             name the release's program in {VARIABLE}"
-        )));
+impl Release {
+    /// The name of the modules that hold the tests of this release, such as `release_0_2_0`.
+    pub(crate) fn module(&self) -> String {
+        format!("release_{}", self.version.replace('.', "_"))
     }
-    // What an attempt that was broken off has left.
-    fs::remove_dir_all(source)
-        .or_else(|e| if e.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(e) })
-        .map_err(failed)?;
-    fs::create_dir_all(source).map_err(failed)?;
-    let (tar, source) = (source.with_extension("tar"), source.to_string_lossy());
-    let tar_name = tar.to_string_lossy();
-    run_with("the first release: archive", "git", &["archive", "--format=tar", "-o", &tar_name, COMMIT], &[])?;
-    run_with("the first release: sources", "tar", &["-xf", &tar_name, "-C", &source], &[])?;
-    fs::remove_file(&tar).map_err(failed)
-}
 
-/// Beside what is built of this release, and chosen like it, so that the libraries are the same ones: a test has to be
-/// among what is built, and the smallest will do. The larger crates built for it alone are not optimised.
-fn build(program: &Path) -> Result<(), Failed> {
-    let mut line = vec!["build", "--workspace", "--bin", "tenure", "--test", "tidy", "--locked"];
-    line.extend(["--manifest-path", "target/released/source/Cargo.toml", "--target-dir", "target"]);
-    line.extend(["--config", "profile.dev.lto='off'"]);
-    let plain = |name| ["opt-level=0", "debug=false"].map(|how| format!("profile.dev.package.{name}.{how}"));
-    let plain: Vec<String> = UNSHARED.iter().flat_map(plain).collect();
-    line.extend(plain.iter().flat_map(|how| ["--config", how]));
-    run_with("the first release", "cargo", &line, &[("CARGO_INCREMENTAL", "0")])?;
-    let copy = program.with_extension("tmp");
-    fs::copy(Path::new(root()).join("target/debug/tenure"), &copy).map_err(failed)?;
-    fs::rename(copy, program).map_err(failed)
-}
+    /// The environment variable with the path of the binary. Set it to skip the build.
+    pub(crate) fn variable(&self) -> String {
+        format!("TENURE_{}", self.module().to_uppercase())
+    }
 
-fn failed(error: io::Error) -> Failed {
-    Failed(format!("the first release: {error}"))
+    /// Whether [`Release::program`] has a binary, or the commit to build it from.
+    pub(crate) fn is_available(&self) -> bool {
+        let mut git = steps::command("git");
+        git.args(["cat-file", "-e", &format!("{}^{{commit}}", self.commit)]).current_dir(root()).stderr(Stdio::null());
+        self.existing().is_some() || git.status().is_ok_and(|status| status.success())
+    }
+
+    /// How to make it available.
+    pub(crate) fn remedy(&self) -> String {
+        format!("run `git fetch --unshallow`, or set {} to its binary", self.variable())
+    }
+
+    /// The absolute path of the binary. Builds it from the git history on first use.
+    pub(crate) fn program(&self) -> Result<String, Failed> {
+        if !self.is_available() {
+            let Release { version, commit } = self;
+            return Err(Failed(format!("this clone lacks commit {commit} of release {version}; {}", self.remedy())));
+        }
+        let program = self.existing().map_or_else(|| self.build(), Ok)?;
+        match program.canonicalize() {
+            Ok(program) => Ok(program.to_string_lossy().into_owned()),
+            Err(error) => Err(Failed(format!("{} is {}: {error}", self.variable(), program.display()))),
+        }
+    }
+
+    fn existing(&self) -> Option<PathBuf> {
+        let named = std::env::var_os(self.variable()).filter(|path| !path.is_empty()).map(PathBuf::from);
+        named.or_else(|| Some(self.cached()).filter(|path| path.is_file()))
+    }
+
+    fn cached(&self) -> PathBuf {
+        Path::new(root()).join(format!("target/released/tenure-{}", self.version))
+    }
+
+    /// An unoptimised build in a directory of its own, which is removed afterwards.
+    fn build(&self) -> Result<PathBuf, Failed> {
+        let failed = |error: io::Error| Failed(format!("release {}: {error}", self.version));
+        let (step, source) = (format!("release {}", self.version), format!("target/released/{}", self.commit));
+        let (archive, dir) = (format!("{source}/source.tar"), Path::new(root()).join(&source));
+        fs::create_dir_all(&dir).map_err(failed)?;
+        run(&format!("{step}: archive"), "git", &["archive", "-o", &archive, self.commit])?;
+        run(&format!("{step}: sources"), "tar", &["-xf", &archive, "-C", &source])?;
+        let (manifest, target) = (format!("{source}/Cargo.toml"), format!("{source}/target"));
+        let mut line = vec!["build", "--locked", "-p", "tenure", "--manifest-path", &manifest, "--target-dir", &target];
+        for setting in ["profile.dev.opt-level=0", "profile.dev.debug=false", "profile.dev.package.'*'.opt-level=0"] {
+            line.extend(["--config", setting]);
+        }
+        run_with(&step, "cargo", &line, &[("CARGO_INCREMENTAL", "0")])?;
+        fs::rename(dir.join("target/debug/tenure"), self.cached()).map_err(failed)?;
+        fs::remove_dir_all(dir).map_err(failed)?;
+        Ok(self.cached())
+    }
 }

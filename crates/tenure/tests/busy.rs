@@ -155,7 +155,7 @@ async fn at_rest_nothing_moves_however_uneven_the_work_is() {
 async fn a_mixed_cluster_trades_nothing_and_a_released_node_reads_earlier_trades() {
     let mut cluster = Uneven::loud_on(1).await;
     let old = cluster.bed.plan("server");
-    cluster.bed.fleet.plan_mut(old).program = cluster::released();
+    cluster.bed.fleet.plan_mut(old).program = cluster::released("0.1.0");
     cluster.bed.fleet.plan_mut(old).extra.truncate(2);
     cluster.bed.start(old).await;
     let start = Instant::now();

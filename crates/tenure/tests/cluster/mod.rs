@@ -449,10 +449,10 @@ pub(crate) fn assert_moved_once(
     }
 }
 
-/// The program of the first release.
-pub(crate) fn released() -> PathBuf {
-    let program = std::env::var_os("TENURE_RELEASED_PROGRAM").map(PathBuf::from);
-    program.filter(|program| program.is_file()).expect(
-        "TENURE_RELEASED_PROGRAM names the program of release 0.1.0; `cargo xtask released` builds it and says where",
-    )
+/// The binary of an earlier release, such as `0.2.0`.
+pub(crate) fn released(version: &str) -> PathBuf {
+    let variable = format!("TENURE_RELEASE_{}", version.replace('.', "_"));
+    std::env::var_os(&variable).map(PathBuf::from).filter(|program| program.is_file()).unwrap_or_else(|| {
+        panic!("set {variable} to the binary of release {version}; `cargo xtask released {version}` builds it")
+    })
 }

@@ -32,7 +32,10 @@ pub(crate) struct Book {
 
 impl Partner {
     pub(crate) async fn at(host: &str) -> Partner {
-        let listener = TcpListener::bind((host, 0)).await.unwrap();
+        Partner::on(TcpListener::bind((host, 0)).await.unwrap())
+    }
+
+    pub(crate) fn on(listener: TcpListener) -> Partner {
         let partner = Partner { url: format!("http://{}", listener.local_addr().unwrap()), book: Arc::default() };
         let (book, counted) = (Arc::clone(&partner.book), Arc::clone(&partner.book));
         let take = move |uri: Uri, headers: HeaderMap, body: String| async move {

@@ -1,6 +1,7 @@
 //! A cluster that is a data plane, and a control plane with the habits of EDC's.
 
 use std::{
+    path::PathBuf,
     sync::atomic::{AtomicUsize, Ordering::Relaxed},
     time::{Duration, Instant},
 };
@@ -44,9 +45,19 @@ command = ["/bin/sh", "-c", 'read at last; seq $((at + 1)) $last | sed "s/.*/{\"
 
 /// Unless `is_registered`, notifications go where messages say.
 pub(crate) async fn data_plane(roles: &[&str], feeds: &FeedPlan, is_registered: bool) -> (Bed, ControlPlane) {
+    let nodes = Vec::from_iter(roles.iter().map(|role| (*role, env!("CARGO_BIN_EXE_tenure").into())));
+    data_plane_of(&nodes, feeds, is_registered).await
+}
+
+/// The same with the role and the binary of each node.
+pub(crate) async fn data_plane_of(
+    nodes: &[(&str, PathBuf)],
+    feeds: &FeedPlan,
+    is_registered: bool,
+) -> (Bed, ControlPlane) {
     let (mut bed, mut ports, mut urls) = (Bed::with_roles(&[], feeds).await, Ports::new().unwrap(), Vec::new());
     let partner = Partner::at("127.0.0.1").await;
-    for role in roles {
+    for (role, program) in nodes {
         let (node, listen, data) = (bed.plan(role), ports.free().unwrap(), ports.free().unwrap());
         let registered = if is_registered { format!("control-plane = '{}'", partner.url) } else { String::new() };
         let head = format!(
@@ -56,6 +67,7 @@ pub(crate) async fn data_plane(roles: &[&str], feeds: &FeedPlan, is_registered: 
         let file = bed.fleet.dir().join(format!("{node}.toml"));
         std::fs::write(&file, head + &PROFILES.replace("FEEDS", &bed.server.address().to_string())).unwrap();
         bed.fleet.plan_mut(node).extra.extend(["--config".to_owned(), file.display().to_string()]);
+        bed.fleet.plan_mut(node).program = program.clone();
         bed.start(node).await;
         urls.extend(
             (*role != "worker").then(|| (format!("http://{listen}/{SECRET_PATH}/dataflows"), format!("http://{data}"))),

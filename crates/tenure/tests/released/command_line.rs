@@ -1,4 +1,4 @@
-//! The command line of the first release against a node of this one.
+//! The command line of an earlier release against a node of this one.
 
 use std::{
     net::TcpListener,
@@ -13,27 +13,29 @@ use tenure_fleet::{
     fleet::Fleet,
 };
 
-use crate::{cluster::PATIENCE, released};
+use crate::cluster::{PATIENCE, released};
 
 /// Runs the released program and holds it to its exit code. Gives what it said.
-fn run(server: &str, line: &str, code: i32) -> String {
+fn run(version: &str, server: &str, line: &str, code: i32) -> String {
     let words = line.split_whitespace();
-    let Output { status, stdout, stderr } =
-        Command::new(released()).args(words).args(["--server", server]).output().expect("the released program runs");
+    let Output { status, stdout, stderr } = Command::new(released(version))
+        .args(words)
+        .args(["--server", server])
+        .output()
+        .expect("the released program runs");
     let said = String::from_utf8_lossy(&[stdout, stderr].concat()).into_owned();
     assert_eq!(status.code(), Some(code), "tenure {line}: {said}");
     said
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_released_command_line_works_against_a_new_server() {
+pub(super) async fn assert_command_line_works(version: &str) {
     let dir = tempfile::tempdir().expect("a directory");
     let mut fleet = Fleet::new(Path::new(env!("CARGO_BIN_EXE_tenure")), dir.path()).expect("a fleet");
     let n1 = fleet.plan(&[], &[]).expect("a plan");
     fleet.start(n1).expect("it starts");
     fleet.ready(n1, PATIENCE).await.expect("it serves");
     let server = format!("http://{}", fleet.api(n1).address());
-    let ask = |line: &str, code: i32| run(&server, line, code);
+    let ask = |line: &str, code: i32| run(version, &server, line, code);
 
     let feeds = FeedServer::start(&FeedPlan::new(2)).expect("feeds");
     let sink = documents::sqlite(&dir.path().join("feeds.db"));
@@ -75,5 +77,5 @@ async fn the_released_command_line_works_against_a_new_server() {
     ask("flow show f000", 3);
     ask("flow move f001", 2);
     let nobody = TcpListener::bind("127.0.0.1:0").expect("a port").local_addr().expect("its address");
-    run(&format!("http://{nobody}"), "node ls", 5);
+    run(version, &format!("http://{nobody}"), "node ls", 5);
 }

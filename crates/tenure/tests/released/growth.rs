@@ -158,7 +158,10 @@ impl<'a> Comparison<'a> {
         let (was, is) = (former.shapes(self.former), latter.shapes(self.latter));
         let (written, read) = if way == Way::Asked { (&was, &is) } else { (&is, &was) };
         for writes in written {
-            match (read.iter().find(|reads| reads.takes(writes)), way) {
+            // Of several objects, the one with the most fields in common is meant; of equals, the first.
+            let in_common =
+                |reads: &&Shape<'a>| reads.fields().keys().filter(|it| writes.fields().contains_key(*it)).count();
+            match (read.iter().rev().filter(|reads| reads.takes(writes)).max_by_key(in_common), way) {
                 (Some(reads), Way::Asked) => {
                     self.rules(writes.at(), writes, reads);
                     self.insides(way, writes, reads);

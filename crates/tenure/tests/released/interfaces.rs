@@ -1,45 +1,77 @@
-//! The HTTP API and the flow document only grow.
+//! The HTTP API and the schemas of flows and catalogs only grow.
 
 use serde_json::{Value, json};
 use tenure::api::openapi;
-use tenure_core::release::LATER;
+use tenure_core::release::{LATER, Release};
 
-use crate::growth::{breaks_of_api, breaks_of_schema, places};
+use super::growth::{breaks_of_api, breaks_of_schema, places};
+use crate::upgraded::fixtures;
+
+/// The releases whose interfaces are recorded, oldest first.
+const RELEASES: [&str; 2] = ["0.1.0", "0.2.0"];
+
+fn recorded(version: &str, file: &str) -> Value {
+    serde_json::from_slice(&std::fs::read(fixtures(version).join(file)).unwrap()).unwrap()
+}
 
 fn released_api() -> Value {
-    serde_json::from_str(include_str!("0.1.0/openapi.json")).unwrap()
+    recorded("0.1.0", "openapi.json")
 }
 
 fn released_schema() -> Value {
-    serde_json::from_str(include_str!("0.1.0/flow.schema.json")).unwrap()
+    recorded("0.1.0", "flow.schema.json")
 }
 
 #[test]
-fn whoever_uses_the_api_of_the_first_release_can_use_this_one() {
-    let breaks = breaks_of_api(&released_api(), &openapi::document());
-    assert!(breaks.is_empty(), "clients of release 0.1.0 lose this:\n{}", breaks.join("\n"));
+fn a_client_of_any_release_can_use_this_api() {
+    for version in RELEASES {
+        let breaks = breaks_of_api(&recorded(version, "openapi.json"), &openapi::document());
+        assert!(breaks.is_empty(), "clients of release {version} lose this:\n{}", breaks.join("\n"));
+    }
 }
 
 #[test]
-fn every_flow_document_of_the_first_release_is_one_of_this_one() {
-    let breaks = breaks_of_schema(&released_schema(), &openapi::flow_schema());
-    assert!(breaks.is_empty(), "documents for release 0.1.0 lose this:\n{}", breaks.join("\n"));
+fn a_flow_document_of_any_release_is_still_valid() {
+    for version in RELEASES {
+        let breaks = breaks_of_schema(&recorded(version, "flow.schema.json"), &openapi::flow_schema());
+        assert!(breaks.is_empty(), "flow documents for release {version} lose this:\n{}", breaks.join("\n"));
+    }
 }
 
-/// A place that is missing in the table would stop flows on nodes that are older.
 #[test]
-fn whatever_came_into_flow_documents_is_in_the_table_of_releases() {
-    let (before, now) = (places(&released_schema()), places(&openapi::flow_schema()));
+fn a_catalog_of_any_release_is_still_valid() {
+    // Catalogs came with 0.2.0.
+    for version in &RELEASES[1..] {
+        let breaks = breaks_of_schema(&recorded(version, "catalog.schema.json"), &openapi::catalog_schema());
+        assert!(breaks.is_empty(), "catalogs for release {version} lose this:\n{}", breaks.join("\n"));
+    }
+}
+
+/// A field that is missing from the table, or listed with too early a release, would stop flows on older nodes.
+#[test]
+fn every_new_field_of_flow_documents_is_listed_with_the_release_that_added_it() {
+    let now = places(&openapi::flow_schema());
     let is_in = |place: &str, known: &str| {
         place.strip_prefix(known).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
     };
-    let unknown: Vec<&String> =
-        now.difference(&before).filter(|place| !LATER.iter().any(|(known, _)| is_in(place, known))).collect();
-    assert!(unknown.is_empty(), "tenure_core::release::LATER has no line for {unknown:?}");
-    // What a text holds is in no schema.
-    for (place, since) in LATER.iter().filter(|(place, _)| !place.contains('~')) {
-        assert!(now.contains(*place) && !before.contains(*place), "{place}, said to be of {since}, is not new");
+    for version in RELEASES {
+        let before = places(&recorded(version, "flow.schema.json"));
+        let later = || LATER.iter().filter(|(_, since)| *since > Release::of(version));
+        let unknown: Vec<&String> =
+            now.difference(&before).filter(|place| !later().any(|(known, _)| is_in(place, known))).collect();
+        assert!(unknown.is_empty(), "tenure_core::release::LATER must list these as newer than {version}: {unknown:?}");
+        // A schema does not describe the contents of strings.
+        for (place, since) in later().filter(|(place, _)| !place.contains('~')) {
+            assert!(now.contains(*place) && !before.contains(*place), "{place} is listed for {since}, but is not new");
+        }
     }
+}
+
+#[test]
+fn this_version_is_not_older_than_any_release_or_any_listed_field() {
+    let this = Release::of(env!("CARGO_PKG_VERSION"));
+    assert!(RELEASES.iter().all(|version| Release::of(version) <= this), "{this}");
+    assert!(LATER.iter().all(|(_, since)| *since <= this), "{this}");
 }
 
 /// Changes a copy of the released API by one thing and gives the breaks.
@@ -92,6 +124,15 @@ fn what_is_removed_is_named_by_its_place() {
     }
     let breaks = schema_with(|schema| remove(schema, "/$defs/Tcp/properties/hello"));
     assert_eq!(breaks, ["/$defs/Tcp/properties/hello: is gone"]);
+}
+
+#[test]
+fn each_of_several_object_variants_is_compared_with_its_own_successor() {
+    let former = recorded("0.2.0", "flow.schema.json");
+    assert_eq!(breaks_of_schema(&former, &former), [""; 0]);
+    let mut latter = former.clone();
+    remove(&mut latter, "/$defs/ParamColumn/properties/type");
+    assert!(breaks_of_schema(&former, &latter).contains(&"/$defs/ParamColumn/properties/type: is gone".to_owned()));
 }
 
 #[test]

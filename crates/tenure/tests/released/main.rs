@@ -1,15 +1,46 @@
-//! What people built on the first release, 0.1.0 (commit e3270f6), keeps working: its data directories, its HTTP
-//! API and flow documents, its command line, and its nodes beside those of this release.
+//! What users built on an earlier release keeps working: its stored data, its HTTP API and documents, its command line,
+//! and its nodes beside those of this release.
 
 #[path = "../cluster/mod.rs"]
 mod cluster;
+#[path = "../directors/federation.rs"]
+#[allow(dead_code)]
+mod federation;
 #[path = "../dashboard/page.rs"]
 mod page;
+#[path = "../dps/partner.rs"]
+#[allow(dead_code)]
+mod partner;
+#[path = "../catalog/person.rs"]
+mod person;
+#[path = "../dps/plane.rs"]
+#[allow(dead_code)]
+mod plane;
 
-mod beside;
 mod command_line;
 mod data;
 mod growth;
 mod interfaces;
+mod journal;
+mod release_0_1_0;
+mod release_0_2_0;
+mod upgraded;
 
-use cluster::released;
+use reqwest::Method;
+use serde_json::json;
+use tenure_fleet::client::CallError;
+
+use crate::cluster::{Bed, PATIENCE, until};
+
+async fn asked_to_move(bed: &Bed, by: usize, flow: &str, to: usize) -> Result<String, CallError> {
+    let body = json!({ "to": bed.fleet.name(to) }).to_string();
+    bed.fleet.api(by).call(Method::POST, &format!("/v1/flows/{flow}/move"), Some(("application/json", body))).await
+}
+
+async fn runs_on(bed: &mut Bed, flow: &str, node: usize) {
+    let (api, name) = (bed.api(), bed.fleet.name(node).to_owned());
+    until(&format!("{flow} runs on {name}"), PATIENCE, || async {
+        api.flow(flow).await.is_ok_and(|flow| flow["state"] == "running" && flow["node"] == *name)
+    })
+    .await;
+}

@@ -3,12 +3,12 @@
 use reqwest::Method;
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use tenure_fleet::{client::CallError, feeds::FeedPlan};
+use tenure_fleet::feeds::FeedPlan;
 
+use super::{asked_to_move, command_line::assert_command_line_works, runs_on};
 use crate::{
-    cluster::{Bed, PATIENCE, until},
+    cluster::{Bed, PATIENCE, released, until},
     page::Page,
-    released,
 };
 
 const FEEDS: usize = 12;
@@ -16,22 +16,9 @@ const FEEDS: usize = 12;
 /// One more node of the first release, ready to serve. Gives its number.
 async fn add_released(bed: &mut Bed, role: &str) -> usize {
     let node = bed.plan(role);
-    bed.fleet.plan_mut(node).program = released();
+    bed.fleet.plan_mut(node).program = released("0.1.0");
     bed.start(node).await;
     node
-}
-
-async fn asked_to_move(bed: &Bed, by: usize, flow: &str, to: usize) -> Result<String, CallError> {
-    let body = json!({ "to": bed.fleet.name(to) }).to_string();
-    bed.fleet.api(by).call(Method::POST, &format!("/v1/flows/{flow}/move"), Some(("application/json", body))).await
-}
-
-async fn runs_on(bed: &mut Bed, flow: &str, node: usize) {
-    let (api, name) = (bed.api(), bed.fleet.name(node).to_owned());
-    until(&format!("{flow} runs on {name}"), PATIENCE, || async {
-        api.flow(flow).await.is_ok_and(|flow| flow["state"] == "running" && flow["node"] == *name)
-    })
-    .await;
 }
 
 /// A flow with a field that the first release does not know. No node fits it, so it is a matter of records only.
@@ -150,4 +137,9 @@ async fn catalogs_and_sealed_secrets_wait_for_the_last_node_of_the_first_release
     assert!(refusal.contains("n2 (release 0.1.0) cannot read catalogs"), "{refusal}");
     bed.end(old, Signal::TERM).await;
     until("it is taken", PATIENCE, || async { put().await.is_ok() }).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn its_command_line_works_against_a_new_server() {
+    assert_command_line_works("0.1.0").await;
 }
