@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use tenure_store::PROGRESS_INTERVAL;
+
 use crate::votes::Patience;
 
 /// How fast the engine reacts, and how long it waits.
@@ -26,7 +28,7 @@ pub struct RaftTiming {
     pub commit: Duration,
     /// How often the leader looks for leases whose time is over. Default 80 ms.
     pub lease_scan: Duration,
-    /// How often a watch at rest hears how far the store has come. Default 250 ms.
+    /// How often an idle watch receives the latest revision. Default [`PROGRESS_INTERVAL`].
     pub progress: Duration,
     /// How often the leader looks whether members should be promoted. Default 300 ms.
     pub membership: Duration,
@@ -50,7 +52,7 @@ impl Default for RaftTiming {
             offer: ms(2_000),
             commit: ms(5_000),
             lease_scan: ms(80),
-            progress: ms(250),
+            progress: PROGRESS_INTERVAL,
             membership: ms(300),
             relief: ms(10_000),
             forget: ms(3_600_000),

@@ -2,9 +2,12 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use tenure_store::{Snapshot, Txn};
+use tenure_store::{PROGRESS_INTERVAL, Snapshot, Txn};
 
 use crate::entry::Unreadable;
+
+/// The part of [`PROGRESS_INTERVAL`] that is left for the poll itself.
+const POLL_ALLOWANCE: Duration = Duration::from_millis(50);
 
 /// How a server treats the journal.
 #[derive(Clone, Debug)]
@@ -15,7 +18,8 @@ pub struct Settings {
     pub addr: String,
     /// So long a call is offered to a database that does not answer.
     pub patience: Duration,
-    /// So often it looks for what others have written, and for leases that are over.
+    /// The pause between two polls for other servers' writes and for expired leases. Each poll also reports the latest
+    /// revision to idle watches. Default 200 ms.
     pub look: Duration,
     /// A snapshot is taken every so many entries.
     pub snapshot_every: u64,
@@ -53,7 +57,7 @@ impl Settings {
             name: name.into(),
             addr: addr.into(),
             patience: Duration::from_secs(2),
-            look: Duration::from_millis(200),
+            look: PROGRESS_INTERVAL - POLL_ALLOWANCE,
             snapshot_every: 10_000,
             recovery,
             hooks: Hooks::default(),

@@ -82,7 +82,7 @@ impl WatchHub {
     }
 
     /// Tells every watch that has not heard of it how far the store has come. To be called every
-    /// [`PROGRESS_EVERY`](crate::PROGRESS_EVERY), so that a reader at rest knows that it is not stalled.
+    /// [`PROGRESS_INTERVAL`](crate::PROGRESS_INTERVAL), so that a reader at rest knows that it is not stalled.
     pub fn tick(&mut self) {
         let behind: Vec<FeedId> =
             self.feeds.iter().filter(|(_, feed)| feed.is_behind(self.published)).map(|(id, _)| *id).collect();

@@ -34,7 +34,7 @@
 //! 6. Outside of a list a batch holds whole revisions, and its last word is how far all is told
 //!    ([`Change::At`], or the list's [`Change::Ready`]). That word is where a next watch goes on; a
 //!    `Put` is not. Within one revision the order means nothing. A reader who is at rest while
-//!    others commit hears `At` at least every [`PROGRESS_EVERY`].
+//!    others commit hears `At` at least every [`PROGRESS_INTERVAL`].
 //! 7. A watch may end at any time (its server goes, or its reader is too slow for a bounded queue):
 //!    it yields `None`, after whole batches. It never blocks commits, nor other watches.
 //!
@@ -88,9 +88,9 @@ pub use entry::{Entry, Key, Revision, Snapshot, Value};
 pub use lease::{LeaseId, Renewal};
 pub use txn::{Committed, Guard, KEY_MAX, Op, TXN_BYTES_MAX, TXN_GUARDS_MAX, TXN_OPS_MAX, Txn, Unavailable, VALUE_MAX};
 
-/// How long a watch may be left without progress while others commit. A reader may call a watch
-/// stalled that is several times as far behind a renewal's answer.
-pub const PROGRESS_EVERY: Duration = Duration::from_millis(250);
+/// The longest interval at which an engine reports the latest revision to an idle watch. Each engine sets its timer from
+/// this. A reader may treat a watch as stalled when it is several intervals behind the response to a renewal.
+pub const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// What an engine is to its users. Object-safe: an engine travels as `Arc<dyn Store>`.
 ///
