@@ -1,7 +1,7 @@
 //! Where feeds come from: record `n` of a feed comes at a time of its own, whoever reads.
 //!
-//! A feed that resumes (R1) goes on after the position it is told, one that overlaps (R3) sends the
-//! last few again, and one that forgets (R4) sends what comes while somebody listens.
+//! A feed that resumes continues after the position it is given. A feed that overlaps sends the last few records again.
+//! A feed that forgets sends only the records that arrive while a reader is connected.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -39,11 +39,11 @@ use crate::{
 /// How a feed treats a reader that comes back.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Class {
-    /// R1: it goes on after the position.
+    /// Continues after the position.
     Resumes,
-    /// R3: it sends so many again.
+    /// Sends this many records again.
     Overlaps(u64),
-    /// R4: what came meanwhile is gone.
+    /// Drops the records that arrived while no reader was connected.
     Forgets,
 }
 

@@ -12,7 +12,7 @@ use super::spec::{Document, Hello, Readers, Sink, placeholders};
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Replay {
-    /// R3: the feed carries positions and resumes from one; what the position covers arrives exactly once.
+    /// The feed carries positions and resumes from one; what the position covers arrives exactly once.
     Resumes,
     /// The feed carries positions, but nothing tells the source where to go on (no `{position}`
     /// where it could be used). Whether a new connection begins anew or with what comes next is the
@@ -21,7 +21,7 @@ pub enum Replay {
     Depends,
     /// The feed resumes from a position that is kept beside the sink, and may lag. At least once.
     Repeats,
-    /// R4: fire and forget; what was sent while nobody listened is gone. At most once.
+    /// Fire and forget: what was sent while nobody listened is gone. At most once.
     FireAndForget,
 }
 
