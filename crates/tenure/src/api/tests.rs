@@ -328,8 +328,8 @@ async fn a_body_that_is_too_long_is_refused() {
     let said = [("content-length", "67108865")];
     assert_eq!(send_with(&router, "POST", "/v1/flows", &said, "").await.status(), 413);
     let first = futures_util::stream::iter([Ok(Bytes::from(format!("{}\n", document("a")).repeat(1)))]);
-    let rest =
-        futures_util::stream::iter((0..65).map(|_| Ok::<_, std::io::Error>(Bytes::from("\n".repeat(1024 * 1024)))));
+    let blank_lines = Bytes::from((" ".repeat(1023) + "\n").repeat(1024));
+    let rest = futures_util::stream::iter((0..65).map(move |_| Ok::<_, std::io::Error>(blank_lines.clone())));
     let body = Body::from_stream(first.chain(rest));
     let (status, problem) =
         json(send_with(&router, "POST", "/v1/flows", &[("content-type", "application/x-ndjson")], body).await).await;

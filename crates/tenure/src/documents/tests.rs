@@ -236,12 +236,13 @@ fn a_snippet_marks_what_is_meant() {
 }
 
 #[test]
-fn ten_thousand_documents_are_read_quickly() {
-    let text: String = (0..10_000).map(|n| format!("{}---\n", GOOD.replace("acme.trades", &format!("f{n}")))).collect();
+fn thousands_of_documents_are_read_quickly() {
+    let count = tenure_testbed::size::size(2_000, 10_000);
+    let text: String = (0..count).map(|n| format!("{}---\n", GOOD.replace("acme.trades", &format!("f{n}")))).collect();
     let start = std::time::Instant::now();
     let mut all = Gathered::from_text("f.yaml", &text);
     all.find_twins();
-    assert_eq!((all.found.len(), all.mistakes.len()), (10_000, 0));
+    assert_eq!((all.found.len(), all.mistakes.len()), (count, 0));
     // Generous: a quadratic reader would take minutes.
     assert!(start.elapsed() < std::time::Duration::from_secs(60), "{:?}", start.elapsed());
 }
