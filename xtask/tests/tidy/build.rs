@@ -1,0 +1,43 @@
+//! Rules that keep the first build and plain `cargo test` short and complete.
+
+use std::{collections::BTreeSet, fs, process::Command};
+
+use crate::sources::root;
+
+/// Each library with its features, as cargo resolves them for these options.
+fn libraries(options: &[&str]) -> BTreeSet<String> {
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.args(["tree", "--locked", "--prefix=none", "--no-dedupe", "--format={p} [{f}]"]).args(options);
+    let output = cargo.current_dir(root()).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let tree = String::from_utf8(output.stdout).unwrap();
+    tree.lines().filter(|line| !line.starts_with("tenure") && !line.is_empty()).map(str::to_owned).collect()
+}
+
+#[test]
+fn cargo_test_reuses_every_library_that_cargo_run_built() {
+    let (run, test) = (libraries(&["--edges=no-dev"]), libraries(&[]));
+    assert!(run.iter().any(|it| it.starts_with("tokio ")), "{run:?}");
+    let rebuilt: Vec<&String> = run.difference(&test).collect();
+    assert!(rebuilt.is_empty(), "tests enable more features of these; add them to crates/workspace-hack: {rebuilt:#?}");
+}
+
+#[test]
+fn the_default_build_has_no_heavy_optional_library() {
+    let built = libraries(&[]);
+    for heavy in ["mongodb ", "icu_", "chrono-tz ", "aws-lc", "regex "] {
+        let found = built.iter().find(|library| library.starts_with(heavy));
+        assert_eq!(found, None, "put it behind a feature; `cargo tree --invert` shows what needs it");
+    }
+}
+
+#[test]
+fn cargo_test_selects_every_product_crate() {
+    let manifest: toml::Table = fs::read_to_string(root().join("Cargo.toml")).unwrap().parse().unwrap();
+    let selected = manifest["workspace"]["default-members"].as_array().unwrap();
+    for entry in fs::read_dir(root().join("crates")).unwrap() {
+        let member = format!("crates/{}", entry.unwrap().file_name().display());
+        // The testbed starts database servers for other tests, and its own tests need them.
+        assert_eq!(selected.contains(&member.as_str().into()), member != "crates/testbed", "{member}");
+    }
+}

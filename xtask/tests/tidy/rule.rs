@@ -1,0 +1,99 @@
+//! A rule that forbids words in some files.
+
+use crate::sources::{from_crate_root, imports, product, sources};
+
+/// The files that a rule applies to, as (path, text).
+pub(crate) struct Rule(Vec<(String, String)>);
+
+impl Rule {
+    /// The files whose paths begin with one of these, except files of unit tests.
+    ///
+    /// # Panics
+    /// If a prefix matches no file. Otherwise, moving a directory would turn its rules off unnoticed.
+    pub(crate) fn within(prefixes: &[&str]) -> Rule {
+        let mut files = sources();
+        files.retain(|(path, _)| !path.ends_with("tests.rs"));
+        Rule(files).keeping(prefixes, true)
+    }
+
+    /// Exempts the files whose paths begin with one of these. Each prefix must match a file, too.
+    pub(crate) fn except(self, prefixes: &[&str]) -> Rule {
+        self.keeping(prefixes, false)
+    }
+
+    /// Exempts integration tests, benchmarks and examples.
+    pub(crate) fn without_tests(mut self) -> Rule {
+        self.0.retain(|(path, _)| path.contains("/src/"));
+        self
+    }
+
+    fn keeping(mut self, prefixes: &[&str], if_matched: bool) -> Rule {
+        for prefix in prefixes {
+            assert!(self.0.iter().any(|(path, _)| path.starts_with(prefix)), "{prefix} matches no file; was it moved?");
+        }
+        self.0.retain(|(path, _)| prefixes.iter().any(|prefix| path.starts_with(prefix)) == if_matched);
+        self
+    }
+
+    /// Fails if the code, or a path that it imports, contains one of the words. Each word comes with what to do instead.
+    pub(crate) fn refuse(&self, words: &[(&str, &str)]) {
+        assert!(!self.0.is_empty(), "the rule matches no file");
+        let violations = self.violations(words);
+        assert!(violations.is_empty(), "\n{}", violations.join("\n"));
+    }
+
+    fn violations(&self, words: &[(&str, &str)]) -> Vec<String> {
+        let mut found = Vec::new();
+        for (path, text) in &self.0 {
+            let text = product(text);
+            let lines = (1..).zip(text.lines().map(|line| line.trim_start().to_owned()));
+            for (number, code) in lines.filter(|(_, code)| !code.starts_with("//")).chain(imports(text)) {
+                let code = from_crate_root(path, &code);
+                for (word, instead) in words.iter().filter(|(word, _)| code.contains(word)) {
+                    found.push(format!("{path}:{number}: `{word}`: {instead}"));
+                }
+            }
+        }
+        found.sort();
+        found.dedup();
+        found
+    }
+}
+
+fn is_refused(code: &str) -> bool {
+    let rule = Rule(vec![("crates/tenure/src/api/flows.rs".to_owned(), code.to_owned())]);
+    !rule.violations(&[("crate::runtime", "ask the Backend")]).is_empty()
+}
+
+#[test]
+fn a_forbidden_module_is_found_however_it_is_imported() {
+    for code in [
+        "use crate::runtime::clock;",
+        "use crate::{runtime::clock};",
+        "use crate::{\n    api::{a, b}, // a comment; with a semicolon\n    runtime::{self, clock},\n};",
+        "pub(crate) use crate::{calendar, runtime as other};",
+        "fn f() {\n    use crate::{runtime};\n}",
+        "use super::super::runtime::clock;",
+        "use super::{super::runtime, views};",
+        "fn f() { super::super::runtime::clock::now(); }",
+    ] {
+        assert!(is_refused(code), "{code}");
+    }
+    for code in
+        ["use crate::{api::{a, runtime}, b};", "use super::runtime;", "use tokio::{runtime};", "// crate::runtime"]
+    {
+        assert!(!is_refused(code), "{code}");
+    }
+}
+
+#[test]
+#[should_panic(expected = "crates/moved/ matches no file")]
+fn a_rule_fails_if_one_of_its_paths_matches_no_file() {
+    Rule::within(&["crates/core/", "crates/moved/"]);
+}
+
+#[test]
+#[should_panic(expected = "crates/core/moved.rs matches no file")]
+fn a_rule_fails_if_one_of_its_exceptions_matches_no_file() {
+    Rule::within(&["crates/core/"]).except(&["crates/core/moved.rs"]);
+}

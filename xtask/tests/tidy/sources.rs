@@ -1,0 +1,87 @@
+//! The project's Rust files, and what they import.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+pub(crate) fn root() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
+}
+
+/// Every Rust file of ours, as (path from the root, text).
+pub(crate) fn sources() -> Vec<(String, String)> {
+    let mut found = Vec::new();
+    for top in ["crates", "sim", "chaos", "fuzz", "xtask"] {
+        walk(&root().join(top), &mut found);
+    }
+    let name = |path: &Path| path.strip_prefix(root()).unwrap().to_string_lossy().into_owned();
+    found.sort();
+    found.iter().map(|path| (name(path), fs::read_to_string(path).unwrap())).collect()
+}
+
+fn walk(dir: &Path, found: &mut Vec<PathBuf>) {
+    for entry in fs::read_dir(dir).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() && path.file_name().is_none_or(|name| name != "target") {
+            walk(&path, found);
+        } else if path.extension().is_some_and(|ext| ext == "rs") {
+            found.push(path);
+        }
+    }
+}
+
+/// The part of a file above its unit tests. A test module in a file of its own may be declared anywhere.
+pub(crate) fn product(text: &str) -> &str {
+    let opens_a_module = |at: &usize| text[*at..].lines().nth(1).is_some_and(|line| line.ends_with("mod tests {"));
+    text.match_indices("#[cfg(test)]").map(|(at, _)| at).find(opens_a_module).map_or(text, |at| &text[..at])
+}
+
+#[test]
+fn code_below_the_declaration_of_a_test_module_is_looked_at() {
+    let code = "#[cfg(test)]\nmod tests;\nfn f() {}\n";
+    assert_eq!(product(&format!("{code}#[cfg(test)]\nmod tests {{\n}}")), code);
+}
+
+/// Each path that a file imports, with the line of its `use`. Groups are expanded, so `use a::{b, c::d}` gives `a::b`
+/// and `a::c::d`.
+pub(crate) fn imports(text: &str) -> Vec<(usize, String)> {
+    let lines: Vec<&str> = text.lines().map(|line| line.split("//").next().unwrap().trim()).collect();
+    let mut found = Vec::new();
+    for (index, line) in lines.iter().enumerate() {
+        let Some((visibility, _)) = line.split_once("use ") else { continue };
+        if !(visibility.is_empty() || visibility.starts_with("pub") && !visibility.contains('"')) {
+            continue;
+        }
+        let last = index + lines[index..].iter().position(|line| line.contains(';')).unwrap_or(0);
+        let statement = lines[index..=last].join(" ");
+        // The prefix of each group that is open, and the path that is being read.
+        let (mut groups, mut path) = (vec![String::new()], String::new());
+        for character in statement[visibility.len() + "use ".len()..].chars() {
+            let full = || format!("{}{}", groups.last().map_or("", String::as_str), path.trim());
+            match character {
+                '{' => groups.push(full()),
+                ',' | '}' | ';' if !path.trim().is_empty() => found.push((index + 1, full())),
+                ',' | '}' | ';' => (),
+                _ => {
+                    path.push(character);
+                    continue;
+                }
+            }
+            path.clear();
+            if character == '}' {
+                groups.pop();
+            }
+        }
+    }
+    found
+}
+
+/// Rewrites each `super::` path in the code of a file as a `crate::` path.
+pub(crate) fn from_crate_root(file: &str, code: &str) -> String {
+    let module = file.split_once("/src/").map_or("", |(_, rest)| rest.trim_end_matches(".rs").trim_end_matches("/mod"));
+    let module: Vec<&str> = ["crate"].into_iter().chain(module.split('/')).collect();
+    (1..module.len()).rev().fold(code.to_owned(), |code, levels| {
+        code.replace(&"super::".repeat(levels), &format!("{}::", module[..module.len() - levels].join("::")))
+    })
+}
