@@ -5,18 +5,20 @@
 //! $ cargo xtask bench catalog
 //! ```
 
-#[path = "../tests/cluster/mod.rs"]
-mod cluster;
-#[path = "../tests/catalog/person.rs"]
-mod person;
+#[path = "../tests/support/mod.rs"]
+mod support;
 
 use std::time::{Duration, Instant};
 
-use cluster::{Bed, PATIENCE, size};
-use person::{customers, says, write};
 use serde_json::{Value, json};
 use tenure_connect::rows::ROWS_MAX;
 use tenure_fleet::feeds::FeedPlan;
+use tenure_testbed::size::setting;
+
+use crate::support::{
+    cluster::{Bed, PATIENCE},
+    person::{customers, says, write},
+};
 
 const REST: Duration = Duration::from_secs(20);
 
@@ -27,7 +29,7 @@ async fn main() {
         return;
     }
     longest_list().await;
-    let flows = size("TENURE_BENCH_FLOWS", 10_000);
+    let flows = setting("TENURE_BENCH_FLOWS", 10_000);
     let plan = FeedPlan { rate: 0.05, ..FeedPlan::new(flows) };
     let by_hand = applied_by_hand(&plan).await;
 

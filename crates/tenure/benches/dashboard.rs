@@ -4,16 +4,18 @@
 //! $ cargo xtask bench dashboard
 //! ```
 
-#[path = "../tests/cluster/mod.rs"]
-mod cluster;
-#[path = "../tests/dashboard/page.rs"]
-mod page;
+#[path = "../tests/support/mod.rs"]
+mod support;
 
 use std::time::Duration;
 
-use cluster::{Bed, PATIENCE, size};
-use page::Page;
 use tenure_fleet::feeds::FeedPlan;
+use tenure_testbed::size::setting;
+
+use crate::support::{
+    cluster::{Bed, PATIENCE},
+    page::Page,
+};
 
 const TURNS: usize = 2;
 const WATCHED: Duration = Duration::from_secs(30);
@@ -24,7 +26,7 @@ async fn main() {
     if std::env::args().any(|argument| argument == "--test") {
         return;
     }
-    let flows = size("TENURE_BENCH_FLOWS", 10_000);
+    let flows = setting("TENURE_BENCH_FLOWS", 10_000);
     // The server runs no flows, whose work would hide that of the page.
     let mut bed = Bed::with_roles(&["server", "worker"], &FeedPlan { rate: 0.05, ..FeedPlan::new(flows) }).await;
     bed.run_feeds(0..flows).await;

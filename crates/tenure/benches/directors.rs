@@ -1,15 +1,13 @@
 //! What directors cost, and how soon all know a change: `cargo xtask bench directors`.
 
-#[path = "../tests/cluster/mod.rs"]
-mod cluster;
-#[allow(dead_code, reason = "the tests use the rest")]
-#[path = "../tests/directors/federation.rs"]
-mod federation;
+#[path = "../tests/support/mod.rs"]
+mod support;
 
 use std::time::{Duration, Instant};
 
-use federation::{Federation, ad};
 use futures_util::future::join_all;
+
+use crate::support::federation::{Federation, ad};
 
 #[tokio::main]
 async fn main() {

@@ -1,13 +1,7 @@
 //! The data plane beside a bare loop of POSTs to the same receiver: `cargo xtask bench dps`.
 
-#[path = "../tests/cluster/mod.rs"]
-mod cluster;
-#[allow(dead_code, reason = "the tests use the rest")]
-#[path = "../tests/dps/partner.rs"]
-mod partner;
-#[allow(dead_code, reason = "the tests use the rest")]
-#[path = "../tests/dps/plane.rs"]
-mod plane;
+#[path = "../tests/support/mod.rs"]
+mod support;
 
 use std::{
     process::Stdio,
@@ -16,6 +10,8 @@ use std::{
 
 use tenure_fleet::feeds::FeedPlan;
 use tokio::{io::AsyncReadExt as _, process::Command};
+
+use crate::support::plane;
 
 const CALLS: usize = 500;
 const ROWS: usize = 5_000_000;

@@ -86,9 +86,30 @@ fn launch(program: &Path, dir: &Path, port: u16) -> Child {
     command.spawn().expect("sh runs")
 }
 
+/// Creates and deletes a table. The first requests load the server's classes, which takes longer than a node waits.
+fn warm_up(port: u16) -> io::Result<String> {
+    let request = |operation: &str, body: &str| {
+        let mut stream = TcpStream::connect(("127.0.0.1", port))?;
+        stream.set_read_timeout(Some(PATIENCE))?;
+        let request = format!(
+            "POST / HTTP/1.0\r\nX-Amz-Target: DynamoDB_20120810.{operation}\r\nContent-Length: {}\r\n\
+             Content-Type: application/x-amz-json-1.0\r\nAuthorization: AWS4-HMAC-SHA256 \
+             Credential=local/20260101/eu-west-1/dynamodb/aws4_request, SignedHeaders=host, Signature=0\r\n\r\n{body}",
+            body.len()
+        );
+        io::Write::write_all(&mut stream, request.as_bytes())?;
+        io::read_to_string(stream)
+    };
+    let table = r#"{"TableName": "warm-up", "BillingMode": "PAY_PER_REQUEST",
+        "KeySchema": [{"AttributeName": "k", "KeyType": "HASH"}],
+        "AttributeDefinitions": [{"AttributeName": "k", "AttributeType": "N"}]}"#;
+    request("CreateTable", table)?;
+    request("DeleteTable", r#"{"TableName": "warm-up"}"#)
+}
+
 fn wait(dir: &Path, port: u16) {
     let start = Instant::now();
-    while TcpStream::connect(("127.0.0.1", port)).is_err() {
+    while !warm_up(port).is_ok_and(|response| response.contains("TableDescription")) {
         let log = || fs::read_to_string(dir.join("log")).unwrap_or_default();
         assert!(
             start.elapsed() < PATIENCE,

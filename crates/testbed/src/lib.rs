@@ -12,4 +12,6 @@ pub mod pooler;
 pub mod port;
 mod processes;
 pub mod server;
+pub mod size;
 mod standby;
+pub mod this_binary;

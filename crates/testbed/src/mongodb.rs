@@ -28,11 +28,6 @@ pub struct MongoDb {
 }
 
 impl MongoDb {
-    /// True if `cargo xtask test` has found no server, and has said that it leaves these tests out.
-    pub fn is_left_out() -> bool {
-        std::env::var_os(VARIABLE).is_some_and(|program| program.is_empty())
-    }
-
     /// Starts a replica set of one member, and waits until it takes writes.
     ///
     /// # Panics

@@ -8,7 +8,7 @@ use std::{
     path::PathBuf,
     process::{Child, Command, Stdio},
     sync::{
-        Mutex, PoisonError,
+        Mutex, OnceLock, PoisonError,
         atomic::{AtomicU32, Ordering},
     },
     thread,
@@ -57,7 +57,7 @@ pub struct Postgres {
 }
 
 impl Postgres {
-    /// Makes a cluster and starts its server. Takes about a second.
+    /// Makes a cluster and starts its server.
     ///
     /// # Panics
     /// If PostgreSQL's programs are not installed, or do not work; the message says what to do. A
@@ -269,7 +269,23 @@ impl Postgres {
         self.dir.path().join("log")
     }
 
+    /// Copies what `initdb` made for the first server of this process, which takes a tenth of the time.
     fn init(&self) {
+        static TEMPLATE: OnceLock<Vec<u8>> = OnceLock::new();
+        let archive = TEMPLATE.get_or_init(|| {
+            let template = Postgres::empty();
+            template.initdb();
+            let packed = Command::new("tar").args(["-cf", "-", "data"]).current_dir(template.dir.path()).output();
+            packed.ok().filter(|packed| packed.status.success()).expect("tar packs the cluster").stdout
+        });
+        let mut tar = self.as_user(Command::new("tar"));
+        let mut tar =
+            tar.args(["-xf", "-", "-C"]).arg(self.dir.path()).stdin(Stdio::piped()).spawn().expect("tar runs");
+        let written = tar.stdin.take().expect("its input").write_all(archive);
+        assert!(tar.wait().is_ok_and(|status| status.success()) && written.is_ok(), "tar unpacks the cluster");
+    }
+
+    fn initdb(&self) {
         let mut initdb = self.program("initdb");
         initdb.arg("-D").arg(self.data_dir());
         initdb.args(["-U", "postgres", "-A", "trust", "-E", "UTF8", "--locale=C", "--no-sync"]);

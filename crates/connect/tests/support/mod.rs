@@ -1,6 +1,11 @@
 //! What every test here stands on: the machine's own clock, a checked flow, a grant of it, and
 //! patience with a deadline.
 
+#![allow(dead_code, reason = "each binary uses a part of it")]
+
+pub(crate) mod fence;
+pub(crate) mod sinks;
+
 use std::{
     sync::{Arc, LazyLock},
     time::{Duration, Instant},

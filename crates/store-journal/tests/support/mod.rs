@@ -1,8 +1,6 @@
 //! Servers over one database, which can be away.
 #![allow(dead_code, reason = "each test uses a part of it")]
 
-pub(crate) mod database;
-
 use std::{
     sync::{
         Arc, Mutex,

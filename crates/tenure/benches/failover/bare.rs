@@ -13,8 +13,8 @@ use tokio::{
 };
 
 use crate::{
-    cluster::{PATIENCE, until},
     plan,
+    support::cluster::{PATIENCE, until},
 };
 
 /// How soon a refused connection is tried again.

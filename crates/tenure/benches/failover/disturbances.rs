@@ -14,7 +14,7 @@ use tenure_core::moment::Moment;
 use tenure_fleet::fleet::Fleet;
 use tokio::{task::JoinSet, time::sleep};
 
-use crate::{VICTIMS, cluster::Bed};
+use crate::{VICTIMS, support::cluster::Bed};
 
 /// Busy threads for each processor, so that a node gets a small share of it.
 const BUSY_PER_CORE: usize = 4;

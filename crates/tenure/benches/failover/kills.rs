@@ -6,9 +6,8 @@ use tenure_fleet::feeds::Figures;
 use tokio::time::sleep;
 
 use crate::{
-    ROLES, Side, VICTIMS, Victim, bare,
-    cluster::{PATIENCE, Part},
-    compare,
+    ROLES, Side, VICTIMS, Victim, bare, compare,
+    support::cluster::{PATIENCE, Part},
 };
 
 /// Who waited longer was not helped by the news of the death, but by the end of the session (5 s).

@@ -13,17 +13,19 @@
 //! connections, which needs root.
 
 mod bare;
-#[path = "../../tests/cluster/mod.rs"]
-mod cluster;
+#[path = "../../tests/support/mod.rs"]
+mod support;
 mod disturbances;
 mod kills;
 mod moves;
 
 use std::time::Duration;
 
-use cluster::{Bed, Part, size};
 use tenure_fleet::feeds::{FeedPlan, Figures};
 use tenure_testbed::server::Postgres;
+use tenure_testbed::size::setting;
+
+use crate::support::cluster::{Bed, Part};
 
 /// Servers vote; the worker is the last.
 const ROLES: [&str; 4] = ["all", "all", "all", "worker"];
@@ -106,9 +108,9 @@ fn plan(feeds: usize) -> FeedPlan {
 }
 
 async fn measure() {
-    let flows = size("TENURE_BENCH_FLOWS", 1_000);
+    let flows = setting("TENURE_BENCH_FLOWS", 1_000);
     let mut sides = vec![Side::embedded(flows).await];
-    let disturb = size("TENURE_BENCH_DISTURB", 0) == 1;
+    let disturb = setting("TENURE_BENCH_DISTURB", 0) == 1;
     if !disturb {
         sides.push(Side::in_database(flows).await);
     }
@@ -117,11 +119,11 @@ async fn measure() {
     }
     println!("{flows} feeds over TCP into PostgreSQL, on 3 servers and 1 worker");
     if disturb {
-        let length = Duration::from_secs(size("TENURE_BENCH_STORM", 120) as u64);
+        let length = Duration::from_secs(setting("TENURE_BENCH_STORM", 120) as u64);
         disturbances::disturb(&mut sides[0].bed, length).await;
     } else {
-        kills::kill_by_turns(&mut sides, size("TENURE_BENCH_KILLS", 20)).await;
-        moves::move_by_turns(&mut sides, size("TENURE_BENCH_MOVES", 50)).await;
+        kills::kill_by_turns(&mut sides, setting("TENURE_BENCH_KILLS", 20)).await;
+        moves::move_by_turns(&mut sides, setting("TENURE_BENCH_MOVES", 50)).await;
     }
     for side in &mut sides {
         let all = side.bed.all_feeds();

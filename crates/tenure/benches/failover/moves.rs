@@ -8,9 +8,8 @@ use tenure_fleet::feeds::Figures;
 use tokio::time::sleep;
 
 use crate::{
-    Side,
-    cluster::{Bed, PATIENCE},
-    compare,
+    Side, compare,
+    support::cluster::{Bed, PATIENCE},
 };
 
 /// One move and what it cost.

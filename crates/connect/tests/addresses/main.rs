@@ -1,9 +1,0 @@
-//! Connection strings against the real thing: certificates, several hosts, and servers that say nothing.
-
-mod certificates;
-mod hosts;
-mod reached;
-mod silence;
-#[path = "../support/mod.rs"]
-mod support;
-mod tls;

@@ -1,0 +1,64 @@
+//! What happens when this process may open no more files. Alone in its process, because it lowers the
+//! limit.
+
+use std::{fs::File, net::TcpListener, sync::Arc};
+
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tenure_connect::{
+    descriptors,
+    source::{Opener, Source, exec::ExecList, opener::Sources},
+};
+use tenure_core::flow::{Document, Reason, reason::Code};
+use tenure_testbed::this_binary;
+use tokio::runtime::Builder;
+
+const LIMIT: u64 = 120;
+
+#[test]
+fn flows_leave_the_last_descriptors_to_others_and_start_again_when_there_is_room() {
+    this_binary::alone(|| {
+        Builder::new_current_thread().enable_all().build().unwrap().block_on(run_out_of_descriptors())
+    });
+}
+
+async fn run_out_of_descriptors() {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: Some(LIMIT), maximum }).unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    let sources = Sources::new(ExecList::new([("feed".to_owned(), vec!["true".to_owned()])]));
+    let open = async |source: &str| -> Result<Box<dyn Source>, Reason> {
+        let flow =
+            format!(r#"{{"id": "f", "source": {source}, "codec": {{"lines": {{}}}}, "sink": {{"stdout": {{}}}}}}"#);
+        let spec = serde_json::from_str::<Document>(&flow).unwrap().check().unwrap();
+        sources.open(&Arc::new(spec), None).await
+    };
+    let tcp = format!(r#"{{"tcp": {{"address": "{address}"}}}}"#);
+
+    let mut running = Vec::new();
+    let refused = loop {
+        match open(&tcp).await {
+            Ok(source) => running.push(source),
+            Err(reason) => break reason,
+        }
+        assert!(running.len() < LIMIT as usize, "nothing was refused");
+    };
+    assert_eq!(refused.code, Code::Paced);
+    for word in ["120 files", "ulimit -n", "LimitNOFILE="] {
+        assert!(refused.detail.contains(word), "{word}: {refused}");
+    }
+    assert_eq!(open(r#"{"exec": {"name": "feed"}}"#).await.err(), Some(refused.clone()));
+    assert_eq!(sources.room(), Err(refused));
+
+    let others: Vec<File> = std::iter::from_fn(|| File::open("/dev/null").ok()).collect();
+    assert_eq!(others.len() as u64, LIMIT / 4, "a quarter of a small limit is kept");
+    assert!(sources.room().is_err(), "also when nothing at all can be opened");
+    let calls = others.iter().filter(descriptors::may_keep).count() as u64;
+    assert_eq!(calls, LIMIT / 8, "half of that is not for calls either");
+    drop(others);
+
+    running.pop();
+    assert!(sources.room().is_ok());
+    running.push(open(&tcp).await.unwrap());
+    assert!(open(&tcp).await.is_err());
+}

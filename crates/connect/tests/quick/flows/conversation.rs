@@ -1,0 +1,283 @@
+//! What flows say to their upstreams besides a hello.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::{SinkExt, StreamExt};
+use rcgen::{CertificateParams, KeyPair};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use serde_json::json;
+use tenure_core::flow::reason::Code;
+use tokio::{
+    io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
+    net::TcpStream,
+    time::timeout,
+};
+use tokio_rustls::TlsAcceptor;
+use tokio_tungstenite::tungstenite::{
+    Message,
+    protocol::{CloseFrame, frame::coding::CloseCode},
+};
+
+use super::{
+    sources::{Accepted, accept, drain, next, open, sources},
+    upstream::listen,
+};
+use crate::support::PATIENCE;
+
+async fn text(socket: &mut Accepted) -> String {
+    let message = timeout(PATIENCE, socket.next()).await.expect("something is said in time");
+    message.unwrap().unwrap().into_text().unwrap().to_string()
+}
+
+#[tokio::test]
+async fn a_greeting_waits_for_answers_and_what_comes_between_them_is_data() {
+    let (listener, address) = listen().await;
+    let server = tokio::spawn(async move {
+        let mut socket = accept(&listener).await;
+        socket.send(Message::text(r#"[{"ev":"status","status":"connected"}]"#)).await.unwrap();
+        let auth = text(&mut socket).await;
+        socket.send(Message::text(r#"[{"ev":"T","n":1}]"#)).await.unwrap();
+        socket.send(Message::text(r#"[{"ev":"status","status":"auth_success"}]"#)).await.unwrap();
+        let subscribe = text(&mut socket).await;
+        socket.send(Message::text(r#"[{"ev":"T","n":2}]"#)).await.unwrap();
+        socket.close(None).await.unwrap();
+        [auth, subscribe]
+    });
+    let hello = json!([
+        { "expect": { "at": "/status", "is": "connected" } },
+        { "send": r#"{"action":"auth","params":"{channel}"}"# },
+        { "expect": { "at": "/status", "is": "auth_success" } },
+        { "send": r#"{"action":"subscribe","from":{position|0}}"# },
+    ]);
+    let ws = json!({ "websocket": { "url": format!("ws://{address}"), "hello": hello } });
+    let mut source = open(&sources(), &ws.to_string(), None).await.unwrap();
+    let (got, _) = drain(&mut *source).await;
+    assert_eq!(String::from_utf8(got).unwrap(), r#"[{"ev":"T","n":1}]|[{"ev":"T","n":2}]|"#);
+    let said = [r#"{"action":"auth","params":"BTC-USD"}"#, r#"{"action":"subscribe","from":0}"#];
+    assert_eq!(server.await.unwrap(), said);
+}
+
+#[tokio::test]
+async fn lines_are_a_conversation_too() {
+    let (listener, address) = listen().await;
+    let server = tokio::spawn(async move {
+        let (stream, _) = listener.accept().await.unwrap();
+        let mut stream = BufReader::new(stream);
+        let (mut login, mut go) = (String::new(), String::new());
+        stream.read_line(&mut login).await.unwrap();
+        stream.write_all(b"{\"motd\":1}\n{\"ok\":true}\n{\"seq\"").await.unwrap();
+        stream.read_line(&mut go).await.unwrap();
+        stream.write_all(b":1}\n").await.unwrap();
+        login + &go
+    });
+    let hello = json!([{ "send": "LOGIN {channel}" }, { "expect": { "at": "/ok" } }, { "send": "GO\n" }]);
+    let tcp = json!({ "tcp": { "address": address, "hello": hello } });
+    let mut source = open(&sources(), &tcp.to_string(), None).await.unwrap();
+    let (got, _) = drain(&mut *source).await;
+    assert_eq!(String::from_utf8(got).unwrap(), "{\"motd\":1}\n{\"seq\":1}\n");
+    assert_eq!(server.await.unwrap(), "LOGIN BTC-USD\nGO\n");
+}
+
+#[tokio::test]
+async fn who_waits_in_vain_says_for_what_and_what_came_instead() {
+    let (listener, address) = listen().await;
+    tokio::spawn(async move {
+        let mut socket = accept(&listener).await;
+        socket.send(Message::text(r#"{"status":"auth_failed"}"#)).await.unwrap();
+        socket.next().await
+    });
+    let hello = json!([{ "expect": { "at": "/status", "is": "auth_success" } }]);
+    let ws = json!({ "websocket": { "url": format!("ws://{address}/"), "hello": hello } });
+    let impatient = sources().within(Duration::from_millis(500));
+    let reason = open(&impatient, &ws.to_string(), None).await.err().unwrap();
+    assert_eq!(reason.code, Code::SourceFailed, "{reason}");
+    assert!(reason.detail.contains(r#"/status = "auth_success""#) && reason.detail.contains("auth_failed"), "{reason}");
+}
+
+#[tokio::test]
+async fn a_question_is_answered_during_the_greeting_and_data_beside_an_answer_is_kept() {
+    let (listener, address) = listen().await;
+    let server = tokio::spawn(async move {
+        let mut socket = accept(&listener).await;
+        socket.send(Message::text(r#"{"ping":1}"#)).await.unwrap();
+        let first = text(&mut socket).await;
+        socket.send(Message::text(r#"[{"status":"ready"},{"seq":1}]"#)).await.unwrap();
+        socket.send(Message::text(r#"[{"seq":2},{"ping":2}]"#)).await.unwrap();
+        let second = text(&mut socket).await;
+        socket.close(None).await.unwrap();
+        [first, second]
+    });
+    let ws = json!({ "websocket": {
+        "url": format!("ws://{address}/"),
+        "hello": [{ "expect": { "at": "/status", "is": "ready" } }],
+        "answers": [{ "to": { "at": "/ping" }, "send": r#"{"pong":{/ping}}"# }],
+    } });
+    let mut source = open(&sources(), &ws.to_string(), None).await.unwrap();
+    let (got, _) = drain(&mut *source).await;
+    assert_eq!(String::from_utf8(got).unwrap(), r#"[{"status":"ready"},{"seq":1}]|[{"seq":2},{"ping":2}]|"#);
+    assert_eq!(server.await.unwrap(), [r#"{"pong":1}"#, r#"{"pong":2}"#]);
+}
+
+#[tokio::test]
+async fn the_client_speaks_every_so_often_and_answers_what_it_is_asked() {
+    let (listener, address) = listen().await;
+    let server = tokio::spawn(async move {
+        let mut socket = accept(&listener).await;
+        let alive = [text(&mut socket).await, text(&mut socket).await];
+        socket.send(Message::text(r#"{"ping":1712}"#)).await.unwrap();
+        let mut answer = text(&mut socket).await;
+        while answer == alive[0] {
+            answer = text(&mut socket).await;
+        }
+        socket.send(Message::text(r#"{"seq":1}"#)).await.unwrap();
+        socket.close(None).await.unwrap();
+        (alive, answer)
+    });
+    let ws = json!({ "websocket": {
+        "url": format!("ws://{address}/"),
+        "keepalive": { "every": "1s", "send": r#"{"op":"ping"}"# },
+        "answers": [{ "to": { "at": "/ping" }, "send": r#"{"pong":{/ping}}"# }],
+    } });
+    let mut source = open(&sources(), &ws.to_string(), None).await.unwrap();
+    let (got, _) = drain(&mut *source).await;
+    assert_eq!(String::from_utf8(got).unwrap(), r#"{"seq":1}|"#, "a question is no record");
+    let (alive, answer) = server.await.unwrap();
+    assert_eq!((alive, answer.as_str()), ([r#"{"op":"ping"}"#; 2].map(str::to_owned), r#"{"pong":1712}"#));
+}
+
+/// Reads a request's head and answers it; gives the head.
+async fn answer(stream: &mut TcpStream, more: &str) -> String {
+    let mut head = Vec::new();
+    while !head.ends_with(b"\r\n\r\n") {
+        head.push(stream.read_u8().await.unwrap());
+    }
+    let head = String::from_utf8(head).unwrap();
+    let key = head.lines().find_map(|line| line.strip_prefix("Sec-WebSocket-Key: ")).unwrap();
+    let accept = tokio_tungstenite::tungstenite::handshake::derive_accept_key(key.as_bytes());
+    let lines = format!("HTTP/1.1 101 OK\r\nupgrade: WebSocket\r\nsec-websocket-accept: {accept}\r\n{more}\r\n\r\n");
+    // A message may come with the answer.
+    stream.write_all(&[lines.as_bytes(), b"\x81\x02hi"].concat()).await.unwrap();
+    head
+}
+
+#[tokio::test]
+async fn a_websocket_is_asked_for_with_headers_and_a_subprotocol() {
+    let (listener, address) = listen().await;
+    let server = tokio::spawn(async move {
+        let (mut stream, _) = listener.accept().await.unwrap();
+        answer(&mut stream, "connection: keep-alive, Upgrade\r\nsec-websocket-protocol: v2.json").await
+    });
+    let ws = json!({ "websocket": {
+        "url": format!("ws://{address}?token={{channel}} x"),
+        "headers": { "User-Agent": "acme {channel}", "Authorization": { "env": "PATH" } },
+        "subprotocol": "v2.json",
+    } });
+    let mut source = open(&sources(), &ws.to_string(), None).await.unwrap();
+    let mut got = Vec::new();
+    next(&mut *source, &mut got).await.unwrap();
+    assert_eq!(got, b"hi|");
+    let head = server.await.unwrap();
+    assert!(head.starts_with("GET /?token=BTC-USD%20x HTTP/1.1\r\n"), "{head}");
+    let path = std::env::var("PATH").unwrap();
+    for line in ["User-Agent: acme BTC-USD", &format!("Authorization: {path}"), "Sec-WebSocket-Protocol: v2.json"] {
+        assert!(head.lines().any(|found| found == line), "{line} in {head}");
+    }
+}
+
+#[tokio::test]
+async fn what_is_answered_with_nothing_is_left_out_of_the_data() {
+    let (listener, address) = listen().await;
+    tokio::spawn(async move {
+        let mut socket = accept(&listener).await;
+        for said in ["pong", r#"{"seq":1}"#] {
+            socket.send(Message::text(said)).await.unwrap();
+        }
+        socket.close(None).await
+    });
+    let answers = json!([{ "to": { "at": "", "is": "pong" } }]);
+    let ws = json!({ "websocket": { "url": format!("ws://{address}/"), "answers": answers } });
+    let (got, _) = drain(&mut *open(&sources(), &ws.to_string(), None).await.unwrap()).await;
+    assert_eq!(String::from_utf8(got).unwrap(), r#"{"seq":1}|"#);
+}
+
+#[tokio::test]
+async fn a_refusal_is_shown_in_the_servers_words_and_without_the_urls_parameters() {
+    let (listener, address) = listen().await;
+    tokio::spawn(async move {
+        let (mut stream, _) = listener.accept().await.unwrap();
+        let body = "HTTP/1.1 401 Unauthorized\r\ncontent-length: 15\r\n\r\napi key expired";
+        stream.write_all(body.as_bytes()).await.unwrap();
+        stream.read_to_end(&mut Vec::new()).await
+    });
+    let ws = json!({ "websocket": { "url": format!("ws://{address}/feed?key=geheim") } });
+    let reason = open(&sources(), &ws.to_string(), None).await.err().unwrap();
+    assert!(reason.detail.contains("/feed answered 401 Unauthorized (api key expired)"), "{reason}");
+    assert!(!reason.detail.contains("geheim"), "{reason}");
+}
+
+#[tokio::test]
+async fn a_secret_that_an_upstream_repeats_with_its_last_words_is_not_shown() {
+    let (listener, address) = listen().await;
+    tokio::spawn(async move {
+        let bye = CloseFrame { code: CloseCode::Policy, reason: "geheim is used elsewhere".into() };
+        accept(&listener).await.close(Some(bye)).await
+    });
+    let secret = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(secret.path(), "geheim\n").unwrap();
+    let headers = json!({ "Authorization": { "file": secret.path() } });
+    let ws = json!({ "websocket": { "url": format!("ws://{address}/"), "headers": headers } });
+    let (_, reason) = drain(&mut *open(&sources(), &ws.to_string(), None).await.unwrap()).await;
+    assert!(reason.detail.ends_with("(1008 {Authorization} is used elsewhere)"), "{reason}");
+}
+
+/// A certificate that vouches for itself, and the files with it and its key. The server's is an authority's too, as
+/// `openssl req -x509` makes it.
+fn own(directory: &std::path::Path, name: &str) -> (CertificateDer<'static>, PrivateKeyDer<'static>, [String; 2]) {
+    let key = KeyPair::generate().unwrap();
+    let mut params = CertificateParams::new(vec![name.to_owned()]).unwrap();
+    if name != "client" {
+        params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    }
+    let certificate = params.self_signed(&key).unwrap();
+    let files = [("pem", certificate.pem()), ("key", key.serialize_pem())].map(|(ending, text)| {
+        let file = directory.join(format!("{name}.{ending}"));
+        std::fs::write(&file, text).unwrap();
+        file.to_str().unwrap().to_owned()
+    });
+    (certificate.der().clone(), PrivateKeyDer::try_from(key.serialize_der()).unwrap(), files)
+}
+
+#[tokio::test]
+async fn both_ends_may_show_certificates_that_vouch_for_themselves() {
+    let directory = tempfile::tempdir().unwrap();
+    let (certificate, key, [ca, _]) = own(directory.path(), "127.0.0.1");
+    let (client, _, [client_file, client_key]) = own(directory.path(), "client");
+    let mut clients = rustls::RootCertStore::empty();
+    clients.add(client).unwrap();
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let judge = rustls::server::WebPkiClientVerifier::builder_with_provider(clients.into(), Arc::clone(&provider));
+    let config = rustls::ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_client_cert_verifier(judge.build().unwrap())
+        .with_single_cert(vec![certificate], key)
+        .unwrap();
+    let acceptor = TlsAcceptor::from(Arc::new(config));
+    let (listener, address) = listen().await;
+    tokio::spawn(async move {
+        loop {
+            let (stream, _) = listener.accept().await.unwrap();
+            if let Ok(mut stream) = acceptor.accept(stream).await {
+                stream.write_all(b"known\n").await.unwrap();
+                stream.shutdown().await.unwrap();
+            }
+        }
+    });
+    let mut tcp = json!({ "tcp": { "address": address, "tls": true, "tls_ca": ca } });
+    let (_, reason) = drain(&mut *open(&sources(), &tcp.to_string(), None).await.unwrap()).await;
+    assert!(reason.detail.contains("give tls_cert"), "{reason}");
+    tcp["tcp"]["tls_cert"] = client_file.into();
+    tcp["tcp"]["tls_key"] = client_key.into();
+    let (got, _) = drain(&mut *open(&sources(), &tcp.to_string(), None).await.unwrap()).await;
+    assert_eq!(got, b"known\n|");
+}

@@ -1,0 +1,11 @@
+//! One flow's body: its transcripts, its sources, and whole attempts with real sockets and files.
+
+mod connectors;
+mod conversation;
+mod model;
+mod pipeline;
+mod push;
+mod sources;
+mod stage;
+mod tcp_to_sqlite;
+mod upstream;

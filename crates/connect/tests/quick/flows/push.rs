@@ -1,0 +1,66 @@
+//! The `http` sink before a receiver that never answers, with time stepped by hand.
+
+use std::{future::pending, sync::Arc};
+
+use bytes::Bytes;
+use futures_util::{FutureExt as _, future::BoxFuture};
+use tenure_connect::{
+    codec::Decoder,
+    record::Batch,
+    sink::{
+        FlowSink, Written,
+        http::{Checkpoints, NotAccepted, PushSink, Receiver},
+    },
+};
+use tenure_core::{
+    checkpoint::Checkpoint,
+    flow::{OnLeaseLoss, Reason},
+    grant::{Grant, Validity},
+    id::FlowId,
+    moment::Moment,
+};
+
+use super::stage::Clock;
+use crate::support::{grant, spec};
+
+struct Silent;
+
+impl Receiver for Silent {
+    fn post<'a>(&'a self, _: &'a str, _: Bytes, _: &'a Validity) -> BoxFuture<'a, Result<(), NotAccepted>> {
+        pending().boxed()
+    }
+}
+
+impl Checkpoints for Silent {
+    fn latest(&self, _: FlowId) -> BoxFuture<'static, Result<Option<Checkpoint>, Reason>> {
+        pending().boxed()
+    }
+
+    fn settled(&self, _: &Grant, _: Checkpoint) {
+        panic!("nothing was accepted");
+    }
+
+    fn flush(&self, _: FlowId) -> BoxFuture<'static, ()> {
+        pending().boxed()
+    }
+}
+
+#[test]
+fn a_batch_without_an_answer_is_given_up_only_if_it_is_large_and_can_be_read_again() {
+    for (hello, bytes, is_given_up) in [("{position}", 5000, true), ("{position}", 50, false), ("now", 5000, false)] {
+        let flow = spec(&format!(
+            r#"{{"id": "f", "source": {{"tcp": {{"address": "feed:1", "hello": "{hello}"}}}},
+                 "codec": {{"ndjson": {{"position": "/seq"}}}}, "sink": {{"http": {{"url": "http://receiver"}}}}}}"#
+        ));
+        let (clock, grant, mut batch) = (Arc::new(Clock::default()), grant(OnLeaseLoss::Stop, 1), Batch::default());
+        grant.validity.set(Moment(3_600_000));
+        let record = format!("{{\"seq\":1,\"pad\":\"{}\"}}\n", "x".repeat(bytes));
+        Decoder::new(&flow, None).next(&mut record.as_bytes(), &mut batch);
+        let sink = PushSink::new(&flow, Box::new(Silent), Arc::new(Silent), clock.clone());
+        let mut write = sink.write(grant.permit(Moment(0)).unwrap(), 1, batch);
+        assert!((&mut write).now_or_never().is_none());
+        clock.step(30_000);
+        let has_failed = write.now_or_never().map(|written| matches!(written, Written::Failed(_)));
+        assert_eq!(has_failed, is_given_up.then_some(true), "{hello}, {bytes} bytes");
+    }
+}

@@ -1,0 +1,104 @@
+//! Several real processes, one file, and people who move it about.
+
+use std::{env, fs, process::Child, time::Duration};
+
+use serde_json::json;
+use tenure_connect::{
+    record::{Batch, Cell, Position},
+    sink::Written,
+};
+
+use super::File;
+use crate::support::{
+    eventually,
+    sinks::{grant, open, sinks, spec, write},
+};
+
+const FILE: &str = "TENURE_TEST_FILE";
+const FLOW: &str = "TENURE_TEST_FLOW";
+
+/// What its batches have come to, for whoever must not look into the database yet.
+fn progress(path: &str, flow: &str) -> String {
+    format!("{path}.{flow}")
+}
+
+#[tokio::test]
+#[ignore = "runs until it is killed; started by processes_that_share_a_file_agree_on_it_whatever_becomes_of_it"]
+async fn a_process_that_counts() {
+    let (path, flow) = (env::var(FILE).unwrap(), env::var(FLOW).unwrap());
+    let sink = json!({"sqlite": {"path": path, "table": "t", "columns": {"flow": "/flow", "n": "/n"}}});
+    let (handle, g) = (open(&sinks(&flow), &spec(&flow, sink)), grant(&flow, 1, 1));
+    let mut settled = 0;
+    loop {
+        // As a node does: whatever went wrong, a new claim tells from where to go on.
+        let Ok(claimed) = handle.claim(&g).await else {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+            continue;
+        };
+        let mut last: u64 = claimed.position.map_or(0, |position| position.0.parse().unwrap());
+        for seq in claimed.seq + 1.. {
+            let numbers = [last + 1, last + 2, last + 3].map(|n| n.to_string());
+            let rows = numbers.iter().map(|n| [Cell::Text(&flow), Cell::Number(n)]).collect();
+            let position = Some(Position(numbers[2].as_str().into()));
+            let Written::Settled { .. } = write(&handle, &g, seq, Batch { rows, position, ..Batch::default() }).await
+            else {
+                break;
+            };
+            last += 3;
+            settled += 1;
+            fs::write(progress(&path, &flow), settled.to_string()).unwrap();
+        }
+    }
+}
+
+struct Process(Child);
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        self.0.kill().unwrap();
+        self.0.wait().unwrap();
+    }
+}
+
+#[tokio::test]
+async fn processes_that_share_a_file_agree_on_it_whatever_becomes_of_it() {
+    const FLOWS: [&str; 2] = ["f", "g"];
+    let file = File::new();
+    let start = |flow| {
+        let mut command = tenure_testbed::this_binary::test(module_path!(), "a_process_that_counts");
+        command.env(FILE, file.path()).env(FLOW, flow);
+        Process(command.spawn().unwrap())
+    };
+    let processes = FLOWS.map(start);
+    let settled = || FLOWS.map(|flow| fs::read_to_string(progress(&file.path(), flow)).ok()?.parse::<u64>().ok());
+    let both_go_on = async || {
+        let before = settled().map(Option::unwrap_or_default);
+        let further = || settled().iter().zip(before).all(|(now, before)| now.is_some_and(|now| now > before + 2));
+        eventually("both settle", further).await;
+    };
+    let is_whole = |after: &str| {
+        assert!(file.is_sound(), "after {after}");
+        // Of each flow: its position, and how many numbers, how many different ones, the least and the greatest.
+        let all = "SELECT group_concat(told, ', ') FROM
+            (SELECT concat_ws(' ', f.flow, position, count(n), count(DISTINCT n), min(n), max(n)) AS told
+             FROM tenure_flow_fence f LEFT JOIN t ON t.flow = f.flow GROUP BY f.flow)";
+        let wrong =
+            "SELECT count(*) FROM (SELECT 1 FROM tenure_flow_fence f LEFT JOIN t ON t.flow = f.flow GROUP BY f.flow
+             HAVING (count(n), count(DISTINCT n), min(n), max(n)) <> (position + 0, position + 0, 1, position + 0))";
+        assert_eq!(file.one(wrong), "Integer(0)", "after {after}: {}", file.one(all));
+    };
+    let remove = |endings: &[&str]| endings.iter().for_each(|ending| drop(fs::remove_file(file.path() + ending)));
+    both_go_on().await;
+    let backup = file.backup();
+    both_go_on().await;
+    fs::rename(backup, file.path()).unwrap();
+    both_go_on().await;
+    is_whole("a backup came");
+    for gone in [&["", "-wal", "-shm"][..], &[""], &["-wal"], &["-wal", "-shm"]] {
+        remove(gone);
+        both_go_on().await;
+        is_whole(&format!("{gone:?} went"));
+    }
+    drop(processes);
+    is_whole("both were killed");
+}

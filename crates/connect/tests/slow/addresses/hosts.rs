@@ -1,0 +1,77 @@
+//! Several hosts in one connection string: the one that takes writes is found.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use serde_json::json;
+use tenure_connect::{
+    record::{Batch, Cell},
+    sink::{FlowSink, Written, registry::Sinks},
+};
+use tenure_core::{flow::OnLeaseLoss, grant::Grant, moment::Moment};
+use tenure_testbed::server::Postgres;
+
+use super::reached::{ask, secret};
+use crate::support::{eventually, grant, spec, world};
+
+/// A flow's own way into a table `t`, under a new process's connections.
+async fn claimed(url: &str, epoch: u64) -> (Arc<dyn FlowSink>, Grant) {
+    let file = secret(url);
+    let sink = json!({"postgres": {"url": {"file": file.path()}, "table": "t", "columns": {"n": {"at": "/n", "type": "bigint"}}}});
+    let source = json!({"tcp": {"address": "127.0.0.1:1"}});
+    let spec = spec(&json!({"id": "f", "source": source, "codec": {"ndjson": {}}, "sink": sink}).to_string());
+    let (handle, grant) = (
+        Sinks::new(&format!("tenure/{epoch}"), world()).handle(&spec).unwrap(),
+        grant(OnLeaseLoss::RideThrough, epoch),
+    );
+    handle.claim(&grant).await.unwrap();
+    (handle, grant)
+}
+
+async fn write(sink: &Arc<dyn FlowSink>, grant: &Grant, number: i64) -> Written {
+    let digits = number.to_string();
+    let batch = Batch { rows: [[Cell::Number(&digits)]].into_iter().collect(), ..Batch::default() };
+    sink.write(grant.permit(Moment(0)).unwrap(), number as u64, batch).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sink_finds_the_server_that_takes_writes_before_and_after_a_failover() {
+    let (first, second) = tokio::task::spawn_blocking(|| {
+        let first = Postgres::start();
+        let second = first.standby();
+        (first, second)
+    })
+    .await
+    .unwrap();
+    let place = |server: &Postgres| format!("127.0.0.1:{}", server.port());
+    let url = format!("postgres://postgres@{},{}/postgres", place(&second), place(&first));
+    let settled = Written::Settled { rows: 1, rejected: 0 };
+
+    let (sink, holder) = claimed(&url, 1).await;
+    assert_eq!(write(&sink, &holder, 1).await, settled);
+    second.catch_up_with(&first);
+    let whose = "SELECT current_setting('port')";
+    for (asked, server) in [("", &first), ("primary", &first), ("any", &second)] {
+        let url = format!("{url}?target_session_attrs={asked}");
+        assert_eq!(ask(&url, whose).await.unwrap(), server.port().to_string(), "{asked}");
+    }
+
+    first.kill9();
+    // Whoever only looks makes do with a copy.
+    assert_eq!(ask(&url, whose).await.unwrap(), second.port().to_string());
+    second.promote();
+    assert_eq!(write(&sink, &holder, 2).await, settled);
+    assert_eq!(second.sql(&second.url(), "SELECT n FROM t"), "1\n2");
+
+    // The former one is there again and hangs.
+    first.start_again();
+    first.freeze();
+    let start = Instant::now();
+    let old_first = format!("postgres://postgres@{},{}/postgres", place(&first), place(&second));
+    let (sink, holder) = claimed(&old_first, 2).await;
+    assert_eq!(write(&sink, &holder, 3).await, settled);
+    assert!(start.elapsed() < Duration::from_secs(3), "{:?}", start.elapsed());
+    eventually("all that was written is there", || second.sql(&second.url(), "SELECT n FROM t") == "1\n2\n3").await;
+}

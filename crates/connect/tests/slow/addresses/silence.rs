@@ -1,0 +1,62 @@
+//! Servers that accept and do not answer, or not to the end.
+
+use std::{
+    io,
+    time::{Duration, Instant},
+};
+
+use futures_util::future::join_all;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpListener, TcpStream},
+};
+
+use super::reached::visit;
+
+/// No TLS; "you are in"; and the beginning of what comes next.
+const LOGIN: &[u8] = b"NR\0\0\0\x08\0\0\0\0K\0\0";
+
+/// Answers with the first bytes of a login and then with nothing. Gives its address.
+async fn falls_silent_after(said: &'static [u8]) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    tokio::spawn(async move {
+        while let Ok((client, _)) = listener.accept().await {
+            tokio::spawn(speak(client, said));
+        }
+    });
+    address
+}
+
+async fn speak(mut client: TcpStream, said: &[u8]) -> io::Result<()> {
+    client.read_exact(&mut [0; 8]).await?;
+    client.write_all(&said[..said.len().min(1)]).await?;
+    // Who it is; nobody says that before the first answer.
+    let length = client.read_u32().await?;
+    client.read_exact(&mut vec![0; length as usize - 4]).await?;
+    client.write_all(&said[1..]).await?;
+    // Until the client has had enough.
+    client.read_u8().await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_that_stops_in_the_middle_of_the_login_holds_nobody() {
+    let start = Instant::now();
+    let tries = [0, 1, 10, LOGIN.len()].map(|bytes| async move {
+        let server = falls_silent_after(&LOGIN[..bytes]).await;
+        let told = visit(&format!("postgres://u@{server}/d?connect_timeout=1")).await.err().unwrap().detail;
+        let expected = format!("postgres {server}/d: it accepts connections and does not answer within 1s");
+        assert_eq!(told, expected, "after {bytes} bytes");
+    });
+    join_all(tries).await;
+    assert!(start.elapsed() < Duration::from_secs(2), "{:?}", start.elapsed());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn several_silent_servers_take_less_than_twice_the_time_of_one() {
+    let servers = join_all([&b""[..]; 5].map(falls_silent_after)).await;
+    let start = Instant::now();
+    let told = visit(&format!("postgres://u@{}/d?connect_timeout=1", servers.join(","))).await.err().unwrap().detail;
+    assert!(servers.iter().all(|server| told.contains(&format!("{server}: it accepts"))), "{told}");
+    assert!(start.elapsed() < Duration::from_millis(2500), "{:?}", start.elapsed());
+}

@@ -1,0 +1,195 @@
+//! Encryption as libpq means it. What `psql` does with the same connection string is the measure.
+
+use std::sync::{Arc, LazyLock};
+
+use rustls::{
+    ServerConfig,
+    crypto::ring,
+    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
+    sign::{CertifiedKey, SingleCertAndKey},
+    version::{TLS12, TLS13},
+};
+use tenure_testbed::server::Postgres;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional},
+    net::{TcpListener, TcpStream, UnixListener},
+};
+
+use super::{
+    certificates::{Made, expired, issued, self_signed},
+    reached::{ask, secret, visit},
+};
+
+const ENCRYPTED: &str = "SELECT ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()";
+
+/// Has the server show another certificate, and gives the file that a client would trust for it.
+fn shows(server: &Postgres, made: &Made) -> String {
+    server.put("server.crt", &made.certificate);
+    server.put("server.key", &made.key);
+    server.put("trusted.crt", &made.root);
+    server.reload();
+    server.data_dir().join("trusted.crt").to_str().unwrap().replace('/', "%2F")
+}
+
+/// Tries each string with `psql` and here; both are expected to end alike. Gives what was said here.
+async fn alike(server: &Postgres, tries: &[(&str, &str, bool)]) -> Vec<String> {
+    let mut told = Vec::new();
+    for (host, parameters, good) in tries {
+        let url = format!("postgres://postgres@{host}:{}/postgres?{parameters}", server.port());
+        let (theirs, ours) = (server.psql(&url, ENCRYPTED), ask(&url, ENCRYPTED).await);
+        assert_eq!(theirs.as_deref().ok(), good.then_some("t"), "psql {url}: {theirs:?}");
+        assert_eq!(ours.as_deref().ok(), good.then_some("t"), "{url}: {ours:?}");
+        told.extend(ours.err());
+    }
+    told
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_certificate_made_by_the_manual_is_judged_as_psql_judges_it() {
+    let itself = self_signed("localhost", "");
+    let server = Postgres::start_with_tls(&itself.certificate, &itself.key);
+    let root = shows(&server, &itself);
+    let with = |mode: &str| format!("sslmode={mode}&sslrootcert={root}");
+    let (require, ca, full) = (with("require"), with("verify-ca"), with("verify-full"));
+
+    let unchecked = ["", "sslmode=allow", "sslmode=prefer", "sslmode=require", &require];
+    alike(&server, &unchecked.map(|parameters| ("localhost", parameters, true))).await;
+    let by_common_name = [("localhost", &*full, true), ("127.0.0.1", &ca, true), ("127.0.0.1", &full, false)];
+    let told = alike(&server, &by_common_name).await;
+    assert!(told[0].contains("is not for 127.0.0.1") && told[0].contains("subjectAltName=IP:127.0.0.1"), "{told:?}");
+
+    let by_root = issued("localhost", "");
+    shows(&server, &by_root);
+    alike(&server, &by_common_name).await;
+    server.put("postgresql.auto.conf", "ssl = on\nssl_max_protocol_version = 'TLSv1.2'\n");
+    server.reload();
+    alike(&server, &by_common_name).await;
+
+    // An alternative name makes the common one void.
+    shows(&server, &self_signed("localhost", "-addext subjectAltName=DNS:db.example,IP:127.0.0.1"));
+    alike(&server, &[("localhost", &full, false), ("127.0.0.1", &full, true), ("localhost", &ca, true)]).await;
+
+    shows(&server, &self_signed("localhost", "-addext subjectAltName=DNS:*.example"));
+    let there = format!("{full}&hostaddr=127.0.0.1");
+    let of_star = [("db.example", true), ("DB.Example", true), ("a.b.example", false), ("example", false)];
+    alike(&server, &of_star.map(|(host, good)| (host, &*there, good))).await;
+
+    shows(&server, &expired("localhost"));
+    let told = alike(&server, &[("localhost", &ca, false), ("localhost", "sslmode=require", true)]).await;
+    assert!(told[0].contains("has expired"), "{told:?}");
+
+    shows(&server, &self_signed("localhost", "-newkey ec -pkeyopt ec_paramgen_curve:P-521"));
+    let url = format!("postgres://postgres@localhost:{}/postgres?sslmode=require", server.port());
+    let told = ask(&url, ENCRYPTED).await.unwrap_err();
+    assert!(told.contains("make one of P-256"), "{told}");
+
+    shows(&server, &Made { root: itself.root, ..by_root });
+    let told = alike(&server, &[&full, &ca, &require].map(|parameters| ("localhost", &**parameters, false))).await;
+    assert!(told.iter().all(|told| told.contains("comes from nobody who is trusted here")), "{told:?}");
+}
+
+/// One server for those who must log in in different ways: `visitor` with a certificate, `keeper` with a
+/// password, `neighbour` without encryption.
+fn strict() -> &'static Postgres {
+    static SERVER: LazyLock<Postgres> = LazyLock::new(|| {
+        let (its_own, visitor) = (issued("localhost", ""), issued("visitor", ""));
+        let server = Postgres::start_with_tls(&its_own.certificate, &its_own.key);
+        server.put("visitor.crt", &visitor.certificate);
+        server.put("visitor.key", &visitor.key);
+        server.put("authority.crt", &visitor.root);
+        server.put("postgresql.auto.conf", "ssl = on\nssl_ca_file = 'authority.crt'\n");
+        let ways = [
+            ("hostssl", "visitor", "cert"),
+            ("hostssl", "keeper", "scram-sha-256"),
+            ("hostnossl", "neighbour", "trust"),
+            ("hostssl", "postgres", "trust"),
+        ];
+        server.put(
+            "pg_hba.conf",
+            &ways.map(|(kind, who, how)| format!("{kind} all {who} 127.0.0.1/32 {how}\n")).concat(),
+        );
+        server.reload();
+        for role in ["visitor", "neighbour", "keeper PASSWORD 'it''s @ secret'"] {
+            server.sql(&server.url(), &format!("CREATE ROLE {role} LOGIN"));
+        }
+        server
+    });
+    &SERVER
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn whoever_is_asked_for_a_certificate_shows_it() {
+    let file = |name: &str| strict().data_dir().join(name).display().to_string();
+    let place = format!("host=localhost port={} dbname=postgres user=visitor sslmode=require", strict().port());
+    let shown = format!("{place} sslcert='{}' sslkey='{}'", file("visitor.crt"), file("visitor.key"));
+    assert_eq!(ask(&shown, "SELECT current_user").await.unwrap(), "visitor");
+    let refused = ask(&place, "SELECT 1").await.unwrap_err();
+    assert!(refused.contains("requires a valid client certificate"), "{refused}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_that_wants_no_encryption_gets_none() {
+    let place = format!("postgres://neighbour@127.0.0.1:{}/postgres?sslmode=", strict().port());
+    for mode in ["disable", "allow", "prefer"] {
+        assert_eq!(ask(&format!("{place}{mode}"), ENCRYPTED).await.unwrap(), "f", "{mode}");
+    }
+    assert!(ask(&format!("{place}require"), ENCRYPTED).await.unwrap_err().contains("pg_hba.conf"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_socket_of_this_machine_is_used_without_encryption() {
+    let directory = tempfile::tempdir().unwrap();
+    let socket = UnixListener::bind(directory.path().join(".s.PGSQL.7")).unwrap();
+    tokio::spawn(async move {
+        while let Ok((mut client, _)) = socket.accept().await {
+            let mut server = TcpStream::connect(("127.0.0.1", strict().port())).await.unwrap();
+            tokio::spawn(async move { copy_bidirectional(&mut client, &mut server).await });
+        }
+    });
+    let place = directory.path().to_str().unwrap().replace('/', "%2F");
+    let url = format!("postgres://neighbour@{place}:7/postgres?sslmode=require");
+    assert_eq!(ask(&url, ENCRYPTED).await.unwrap(), "f");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_password_under_tls_is_bound_to_the_servers_certificate() {
+    let with = |password: &str| {
+        format!("postgres://keeper:{password}@127.0.0.1:{}/postgres?channel_binding=require", strict().port())
+    };
+    assert_eq!(ask(&with("it's%20%40%20secret"), "SELECT current_user").await.unwrap(), "keeper");
+    let refused = ask(&with("another"), "SELECT 1").await.unwrap_err();
+    assert!(refused.contains("password authentication failed") && !refused.contains("another"), "{refused}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_certificate_without_its_key_opens_nothing() {
+    let (made, other) = (self_signed("localhost", ""), self_signed("localhost", ""));
+    let file = secret(&made.certificate);
+    let stolen = vec![CertificateDer::from_pem_slice(made.certificate.as_bytes()).unwrap()];
+    let key = PrivateKeyDer::from_pem_slice(other.key.as_bytes()).unwrap();
+    let shown = Arc::new(CertifiedKey::new(stolen, ring::sign::any_supported_type(&key).unwrap()));
+    assert!(shown.keys_match().is_err());
+    for version in [&TLS12, &TLS13] {
+        let config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+            .with_protocol_versions(&[version])
+            .unwrap()
+            .with_no_client_auth()
+            .with_cert_resolver(Arc::new(SingleCertAndKey::from(Arc::clone(&shown))));
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        tokio::spawn(async move {
+            while let Ok((mut client, _)) = listener.accept().await {
+                client.read_exact(&mut [0; 8]).await.unwrap();
+                client.write_all(b"S").await.unwrap();
+                let shaken = tokio_rustls::TlsAcceptor::from(Arc::new(config.clone())).accept(client).await;
+                assert!(shaken.is_err(), "the client believed it");
+            }
+        });
+        for mode in ["require", "verify-ca", "verify-full"] {
+            let root = file.path().display();
+            let url = format!("postgres://u@localhost:{port}/d?sslmode={mode}&sslrootcert={root}");
+            let told = visit(&url).await.err().unwrap().detail;
+            assert!(told.contains("BadSignature"), "{version:?} {mode}: {told}");
+        }
+    }
+}

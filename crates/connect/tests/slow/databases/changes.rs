@@ -1,0 +1,93 @@
+//! Tables that change while flows write into them.
+
+use std::time::Duration;
+
+use serde_json::json;
+
+use super::house::{Feed, Node, server, until};
+use crate::support::eventually;
+
+const SOON: Duration = Duration::from_secs(15);
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_column_whose_type_changes_under_way_has_every_value_right() {
+    let (url, feed) = (server().database(), Feed::new().await);
+    server().sql(&url, "CREATE TABLE t (seq bigint, qty bigint)");
+    let running = Node::new("types").run(&feed.flow("f", &url, "t", json!({"qty": "/qty"})));
+    for change in ["numeric(12,2)", "text", "double precision USING qty::double precision", "bigint"] {
+        for _ in 0..200 {
+            feed.say(json!({"qty": 5}));
+            tokio::time::sleep(Duration::from_micros(500)).await;
+        }
+        server().sql(&url, &format!("ALTER TABLE t ALTER qty TYPE {change}"));
+    }
+    feed.say(json!({"qty": 5}));
+    until(&url, "SELECT max(seq) FROM t", &feed.said().to_string(), SOON).await;
+    running.stop().await;
+    let all = "SELECT count(*), count(DISTINCT seq), count(*) FILTER (WHERE qty = 5) FROM t";
+    assert_eq!(server().sql(&url, all), "801|801|801");
+    assert_eq!(server().sql(&url, "SELECT count(*) FROM tenure_rejected"), "0");
+    println!("figure: 801 rows through four changes of type, 801 right, 0 kept aside");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_column_that_is_renamed_is_named_and_nothing_is_lost_until_it_is_back() {
+    let (url, feed) = (server().database(), Feed::new().await);
+    server().sql(&url, "CREATE TABLE t (seq bigint, qty bigint)");
+    let running = Node::new("rename").run(&feed.flow("f", &url, "t", json!({"qty": "/qty"})));
+    feed.say(json!({"qty": 1}));
+    until(&url, "SELECT count(*) FROM t", "1", SOON).await;
+    server().sql(&url, "ALTER TABLE t RENAME qty TO quantity");
+    feed.say(json!({"qty": 2}));
+    let says = |reason: &str| reason.contains("has no column \"qty\"");
+    eventually("the reason names it", || running.failures().iter().any(|reason| says(reason))).await;
+    server().sql(&url, "ALTER TABLE t RENAME quantity TO qty");
+    until(&url, "SELECT string_agg(qty::text, ',' ORDER BY seq) FROM t", "1,2", SOON).await;
+    running.stop().await;
+    assert_eq!(server().sql(&url, "SELECT count(*) FROM tenure_rejected"), "0");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_partition_that_is_missing_stops_its_flow_and_loses_nothing() {
+    let (url, feed) = (server().database(), Feed::new().await);
+    server().sql(
+        &url,
+        "CREATE TABLE t (seq bigint) PARTITION BY RANGE (seq); CREATE TABLE t1 PARTITION OF t FOR VALUES FROM (1) TO (11)",
+    );
+    let running = Node::new("partition").run(&feed.flow("f", &url, "t", json!({})));
+    for _ in 0..30 {
+        feed.say(json!({}));
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    let says = |reason: &str| reason.contains("no partition of relation");
+    eventually("the reason names it", || running.failures().iter().any(|reason| says(reason))).await;
+    // A flow that writes into one partition gets no further with the next one.
+    server().sql(
+        &url,
+        "CREATE TABLE u (LIKE t) PARTITION BY RANGE (seq); CREATE TABLE u1 PARTITION OF u FOR VALUES FROM (1) TO (11)",
+    );
+    let direct = Node::new("direct").run(&feed.flow("g", &url, "u1", json!({})));
+    let says = |reason: &str| reason.contains("let the sink name the partitioned table");
+    eventually("the reason names it", || direct.failures().iter().any(|reason| says(reason))).await;
+    direct.stop().await;
+    server().sql(&url, "CREATE TABLE t2 PARTITION OF t DEFAULT");
+    until(&url, "SELECT count(*), count(DISTINCT seq) FROM t", "30|30", SOON).await;
+    running.stop().await;
+    assert_eq!(server().sql(&url, "SELECT count(*) FROM tenure_rejected"), "0");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_that_makes_room_for_another_is_not_made_by_the_flow() {
+    let (url, feed) = (server().database(), Feed::new().await);
+    server().sql(&url, "CREATE TABLE t (seq bigint PRIMARY KEY, qty numeric)");
+    let running = Node::new("rotation").run(&feed.flow("f", &url, "t", json!({"qty": "/qty"})));
+    feed.say(json!({"qty": 1}));
+    until(&url, "SELECT count(*) FROM t", "1", SOON).await;
+    server().sql(&url, "ALTER TABLE t RENAME TO t_old");
+    feed.say(json!({"qty": 2}));
+    // The flow has seen by now that there is none.
+    tokio::time::sleep(Duration::from_millis(300)).await;
+    server().sql(&url, "CREATE TABLE t (LIKE t_old INCLUDING ALL)");
+    until(&url, "SELECT seq, pg_typeof(qty) FROM t", "2|numeric", SOON).await;
+    running.stop().await;
+}

@@ -1,0 +1,93 @@
+//! A server that dies, and its standby that takes over: both are in the connection string.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use serde_json::json;
+use tenure_testbed::server::Postgres;
+
+use super::house::{Feed, Node, until};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn flows_that_start_while_the_standby_is_away_wait_for_it_and_leave_nothing_behind() {
+    let server = Arc::new(tokio::task::spawn_blocking(Postgres::start).await.unwrap());
+    let (url, node) = (server.database(), Node::new("away"));
+    let sql = async |sql: &'static str| {
+        let (server, url) = (server.clone(), url.clone());
+        tokio::task::spawn_blocking(move || server.sql(&url, sql)).await.unwrap()
+    };
+    sql("CREATE TABLE t (flow text, seq bigint)").await;
+    // The first flow makes what Tenure needs there.
+    let first = Feed::new().await;
+    first.say(json!({"flow": "f"}));
+    let mut running = vec![node.run(&first.flow("f", &url, "t", json!({"flow": "/flow"})))];
+    until(&url, "SELECT count(*) FROM t", "1", Duration::from_secs(20)).await;
+    sql("ALTER SYSTEM SET synchronous_standby_names = 'nobody'").await;
+    sql("SELECT pg_reload_conf()").await;
+    for flow in 0..20 {
+        let (feed, id) = (Feed::new().await, format!("g{flow}"));
+        feed.say(json!({"flow": id}));
+        running.push(node.run(&feed.flow(&id, &url, "t", json!({"flow": "/flow"}))));
+    }
+    // Longer than a claim was ever waited for: who gave up by now would have left one behind.
+    tokio::time::sleep(Duration::from_secs(12)).await;
+    let waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
+    assert_eq!(sql(waiting).await, "1", "one claim for all of them");
+    sql("ALTER SYSTEM RESET synchronous_standby_names").await;
+    sql("SELECT pg_reload_conf()").await;
+    let all = "SELECT count(*), count(DISTINCT flow) FROM t";
+    until(&url, all, "21|21", Duration::from_secs(10)).await;
+    for flow in running {
+        assert_eq!(flow.failures(), [""; 0]);
+        flow.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_that_takes_over_has_every_row_once() {
+    let (primary, standby, direct) = tokio::task::spawn_blocking(|| {
+        let primary = Postgres::start();
+        let direct = primary.database();
+        let standby = primary.standby();
+        // From here on a commit is answered when the standby has it, too.
+        primary.sql(&primary.url(), "ALTER SYSTEM SET synchronous_standby_names = '*'");
+        primary.sql(&primary.url(), "SELECT pg_reload_conf()");
+        (Arc::new(primary), Arc::new(standby), direct)
+    })
+    .await
+    .unwrap();
+    let name = direct.rsplit_once('/').unwrap().1;
+    let url = format!("postgres://postgres@127.0.0.1:{},127.0.0.1:{}/{name}", primary.port(), standby.port());
+    let after = format!("postgres://postgres@127.0.0.1:{}/{name}", standby.port());
+    let (feed, over) = (Feed::new().await, Arc::new(AtomicBool::new(false)));
+    let (speaker, ended) = (feed.clone(), over.clone());
+    let speaking = tokio::spawn(async move {
+        while !ended.load(Ordering::SeqCst) {
+            speaker.say(json!({}));
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+    });
+    let running = Node::new("failover").run(&feed.flow("f", &url, "t", json!({})));
+    until(&direct, "SELECT count(*) FROM pg_class WHERE relname = 't'", "1", Duration::from_secs(20)).await;
+    until(&direct, "SELECT count(*) > 300 FROM t", "t", Duration::from_secs(20)).await;
+    let taken_over = standby.clone();
+    tokio::task::spawn_blocking(move || {
+        primary.kill9();
+        taken_over.promote();
+    })
+    .await
+    .unwrap();
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    over.store(true, Ordering::SeqCst);
+    speaking.await.unwrap();
+    let said = feed.said();
+    until(&after, "SELECT count(*), count(DISTINCT seq) FROM t", &format!("{said}|{said}"), Duration::from_secs(20))
+        .await;
+    println!("figure: {said} records sent, {said} stored by the standby, 0 lost, 0 doubled");
+    running.stop().await;
+}

@@ -1,0 +1,134 @@
+//! What a table refuses: whose fault it is, and what becomes of it.
+
+use std::time::Duration;
+
+use serde_json::json;
+
+use super::house::{Feed, Node, server, until};
+use crate::support::eventually;
+
+const SOON: Duration = Duration::from_secs(15);
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_that_refuses_record_after_record_stops_its_flow() {
+    let (url, feed) = (server().database(), Feed::new().await);
+    server().sql(&url, "CREATE TABLE t (seq bigint, CONSTRAINT never CHECK (seq < 0))");
+    let running = Node::new("refuses").run(&feed.flow("f", &url, "t", json!({})));
+    // One at a time: no batch holds enough of them to be told by itself.
+    for _ in 0..400 {
+        feed.say(json!({}));
+        tokio::time::sleep(Duration::from_millis(3)).await;
+    }
+    let says = |reason: &str| reason.contains("refuses record after record") && reason.contains("never");
+    eventually("the flow stops", || running.failures().iter().any(|reason| says(reason))).await;
+    let aside = || server().sql(&url, "SELECT count(*) FROM tenure_rejected").parse::<usize>().unwrap();
+    assert!(aside() <= 100, "{}", aside());
+    server().sql(&url, "ALTER TABLE t DROP CONSTRAINT never");
+    let all = "SELECT (SELECT count(*) FROM t) + (SELECT count(*) FROM tenure_rejected)";
+    until(&url, all, "400", SOON).await;
+    // Those of the last batch may have been judged just before.
+    assert!(aside() <= 200, "{}", aside());
+    running.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_row_in_ten_that_is_refused_keeps_no_backlog_waiting() {
+    let (url, node) = (server().database(), Node::new("tenth"));
+    server().sql(
+        &url,
+        "CREATE TABLE mother (seq bigint PRIMARY KEY); INSERT INTO mother SELECT n FROM generate_series(1, 1000) n WHERE n % 10 <> 3;
+         CREATE TABLE checked (seq bigint CHECK (seq % 10 <> 3)); CREATE TABLE child (seq bigint REFERENCES mother)",
+    );
+    let feed = Feed::new().await;
+    (0..1000).for_each(|_| feed.say(json!({})));
+    // The first names the row that it refuses, the second does not.
+    let running = ["checked", "child"].map(|table| node.run(&feed.flow(table, &url, table, json!({}))));
+    for table in ["checked", "child"] {
+        until(&url, &format!("SELECT count(*) FROM {table}"), "900", Duration::from_secs(60)).await;
+    }
+    assert_eq!(server().sql(&url, "SELECT count(*) FROM tenure_rejected"), "200");
+    for flow in running {
+        assert_eq!(flow.failures(), [""; 0]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_trigger_that_raises_a_constraints_error_refuses_a_row() {
+    let (url, feed) = (server().database(), Feed::new().await);
+    server().sql(
+        &url,
+        "CREATE TABLE t (seq bigint);
+         CREATE FUNCTION f() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+             IF NEW.seq = 7 THEN RAISE EXCEPTION 'unlucky' USING ERRCODE = 'check_violation'; END IF; RETURN NEW; END $$;
+         CREATE TRIGGER f BEFORE INSERT ON t FOR EACH ROW EXECUTE FUNCTION f()",
+    );
+    (0..40).for_each(|_| feed.say(json!({})));
+    let running = Node::new("raises").run(&feed.flow("f", &url, "t", json!({})));
+    until(&url, "SELECT count(*) FROM t", "39", SOON).await;
+    assert_eq!(server().sql(&url, "SELECT count(*) FROM tenure_rejected"), "1");
+    assert_eq!(running.failures(), [""; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_error_that_nobody_knows_fails_its_flow_alone_and_loses_nothing() {
+    let (url, node) = (server().database(), Node::new("unknown"));
+    server().sql(
+        &url,
+        "CREATE TABLE t (seq bigint, who text);
+         CREATE FUNCTION f() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+             IF NEW.who = 'bad' AND NEW.seq = 2 THEN RAISE EXCEPTION 'not today' USING ERRCODE = 'ZZ001'; END IF;
+             RETURN NEW; END $$;
+         CREATE TRIGGER f BEFORE INSERT ON t FOR EACH ROW EXECUTE FUNCTION f()",
+    );
+    let (bad, good) = (Feed::new().await, Feed::new().await);
+    for _ in 0..3 {
+        bad.say(json!({"who": "bad"}));
+        good.say(json!({"who": "good"}));
+    }
+    let columns = json!({"who": "/who"});
+    let failing = node.run(&bad.flow("bad", &url, "t", columns.clone()));
+    let _fine = node.run(&good.flow("good", &url, "t", columns));
+    eventually("it says so", || failing.failures().iter().any(|reason| reason.contains("not today"))).await;
+    until(&url, "SELECT count(*) FROM t WHERE who = 'good'", "3", SOON).await;
+    server().sql(&url, "DROP TRIGGER f ON t");
+    until(&url, "SELECT count(*) FROM t WHERE who = 'bad'", "3", SOON).await;
+    assert_eq!(server().sql(&url, "SELECT count(*) FROM tenure_rejected"), "0");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_number_that_the_table_would_give_itself_comes_from_the_feed() {
+    let node = Node::new("identity");
+    for on_conflict in [json!(null), json!("skip"), json!("update")] {
+        let (url, feed) = (server().database(), Feed::new().await);
+        server().sql(&url, "CREATE TABLE t (seq bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, v text)");
+        (0..3).for_each(|_| feed.say(json!({"v": "x"})));
+        let sink = json!({"table": "t", "columns": {"v": "/v"}, "on_conflict": on_conflict});
+        let _running = node.run(&feed.flow_with("f", &url, sink));
+        until(&url, "SELECT string_agg(seq::text, ',' ORDER BY seq) FROM t", "1,2,3", SOON).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_key_that_is_there_is_left_out_or_takes_the_new_values() {
+    let node = Node::new("keys");
+    for (on_conflict, wanted) in [("skip", "old,old,new,first,none,none"), ("update", "new,new,new,last,none,none")] {
+        let (url, feed) = (server().database(), Feed::new().await);
+        server().sql(
+            &url,
+            "CREATE TABLE t (seq bigint, key numeric(4,1) UNIQUE, v text); INSERT INTO t VALUES (0, 1, 'old'), (0, 2, 'old')",
+        );
+        let columns = json!({"key": "/key", "v": "/v"});
+        let sink = json!({"table": "t", "columns": columns, "on_conflict": on_conflict});
+        // The last one of a batch with the same key counts, or the first where they are skipped. Two keys are the
+        // same if the column makes them so, and rows without a key are all different.
+        let keys = [json!(1), json!(2), json!(3), json!(4.01), json!(4.02), json!(null), json!(null)];
+        let values = ["new", "new", "new", "first", "last", "none", "none"];
+        for (key, v) in keys.into_iter().zip(values) {
+            feed.say(json!({"key": key, "v": v}));
+        }
+        let running = node.run(&feed.flow_with("f", &url, sink));
+        until(&url, "SELECT string_agg(v, ',' ORDER BY key) FROM t", wanted, SOON).await;
+        assert_eq!(server().sql(&url, "SELECT count(*) FROM tenure_rejected"), "0");
+        running.stop().await;
+    }
+}

@@ -1,0 +1,102 @@
+//! Servers that are slow, and servers that accept and say nothing.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+use serde_json::json;
+use tenure_testbed::size::size;
+use tokio::{
+    io::copy_bidirectional,
+    net::{TcpListener, TcpStream},
+};
+
+use super::house::{Feed, Node, server, until};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_batch_that_takes_long_is_waited_for_and_the_next_ones_are_smaller() {
+    let (url, feed) = (server().database(), Feed::new().await);
+    // Two thousand rows, a usual batch, take 11 s.
+    server().sql(
+        &url,
+        "CREATE TABLE t (seq bigint);
+         CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_sleep(0.0052); RETURN NEW; END $$;
+         CREATE TRIGGER slow BEFORE INSERT ON t FOR EACH ROW EXECUTE FUNCTION slow()",
+    );
+    (0..2_100).for_each(|_| feed.say(json!({})));
+    let running = Node::new("slow").run(&feed.flow("f", &url, "t", json!({})));
+    until(&url, "SELECT count(*), count(DISTINCT seq) FROM t", "2100|2100", Duration::from_secs(40)).await;
+    (0..600).for_each(|_| feed.say(json!({})));
+    until(&url, "SELECT count(*), count(DISTINCT seq) FROM t", "2700|2700", Duration::from_secs(20)).await;
+    assert_eq!(running.failures(), [] as [String; 0]);
+    let most =
+        "SELECT max(rows) <= 300 FROM (SELECT count(*) AS rows FROM t WHERE seq > 2100 GROUP BY xmin::text) AS batches";
+    assert_eq!(server().sql(&url, most), "t", "batches shrink");
+    running.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_batch_that_is_too_much_for_one_transaction_is_made_smaller() {
+    let (url, feed) = (server().database(), Feed::new().await);
+    // Whoever works for more than a second is ended, as by a pooler's `query_timeout`.
+    server().sql(
+        &url,
+        "CREATE TABLE t (seq bigint);
+         CREATE FUNCTION f() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+             PERFORM pg_sleep(0.002);
+             IF clock_timestamp() - statement_timestamp() > '1 s' THEN
+                 RAISE EXCEPTION 'too long' USING ERRCODE = 'query_canceled'; END IF;
+             RETURN NEW; END $$;
+         CREATE TRIGGER f BEFORE INSERT ON t FOR EACH ROW EXECUTE FUNCTION f()",
+    );
+    (0..2_048).for_each(|_| feed.say(json!({})));
+    let _running = Node::new("wall").run(&feed.flow("f", &url, "t", json!({})));
+    until(&url, "SELECT count(*), count(DISTINCT seq) FROM t", "2048|2048", Duration::from_secs(60)).await;
+}
+
+/// A balancer whose server hangs: it accepts, and passes on what it is told only once it works.
+async fn balancer(port: u16, works: Arc<AtomicBool>) -> u16 {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let own = listener.local_addr().unwrap().port();
+    tokio::spawn(async move {
+        let mut swallowed = Vec::new();
+        while let Ok((mut client, _)) = listener.accept().await {
+            if !works.load(Ordering::SeqCst) {
+                swallowed.push(client);
+                continue;
+            }
+            tokio::spawn(async move {
+                let mut server = TcpStream::connect(("127.0.0.1", port)).await?;
+                copy_bidirectional(&mut client, &mut server).await
+            });
+        }
+    });
+    own
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_that_accepts_and_never_answers_is_left_and_found_again() {
+    let (url, works) = (server().database(), Arc::new(AtomicBool::new(false)));
+    let port = balancer(server().port(), works.clone()).await;
+    let through = url.replace(&format!(":{}/", server().port()), &format!(":{port}/"));
+    let (node, mut running) = (Node::new("silent"), Vec::new());
+    for flow in 0..5 {
+        let feed = Feed::new().await;
+        feed.say(json!({}));
+        running.push(node.run(&feed.flow(&format!("f{flow}"), &through, "t", json!({}))));
+    }
+    let silence = Duration::from_secs(size(7, 20) as u64);
+    tokio::time::sleep(silence).await;
+    works.store(true, Ordering::SeqCst);
+    let start = Instant::now();
+    until(&url, "SELECT count(*) FROM pg_class WHERE relname = 't'", "1", Duration::from_secs(10)).await;
+    until(&url, "SELECT count(*) FROM t", "5", Duration::from_secs(10)).await;
+    println!("figure: after {silence:?} of silence 5 of 5 flows stored {:.1?} later", start.elapsed());
+    for flow in running {
+        flow.stop().await;
+    }
+}

@@ -1,0 +1,8 @@
+//! Sinks against real database servers. Part of `cargo xtask test`.
+
+#[path = "../support/mod.rs"]
+mod support;
+
+mod addresses;
+mod databases;
+mod sinks;

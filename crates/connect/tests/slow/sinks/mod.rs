@@ -1,0 +1,9 @@
+//! Sinks against real servers.
+
+mod ambiguous;
+mod database;
+#[cfg(feature = "mongodb")]
+mod mongodb;
+mod postgres;
+mod proxy;
+mod takeover;

@@ -1,0 +1,103 @@
+//! The MongoDB sink, against a real `mongod`.
+
+mod holders;
+mod records;
+mod servers;
+
+use std::sync::{
+    Arc, LazyLock,
+    atomic::{AtomicU32, Ordering},
+};
+
+use mongodb::{
+    Client,
+    bson::{Document, doc},
+};
+use serde_json::{Value, json};
+use tenure_connect::sink::{FlowSink, registry::Sinks};
+use tenure_testbed::mongodb::MongoDb;
+use tokio::runtime::Runtime;
+
+use crate::support::sinks::{Database, open, spec};
+
+/// One for all tests that do it no harm.
+static SERVER: LazyLock<MongoDb> = LazyLock::new(MongoDb::replica_set);
+
+/// A database of one test.
+struct Mongo {
+    url: String,
+}
+
+crate::fence_contract!(super::Mongo::on(&super::SERVER));
+
+impl Mongo {
+    fn on(server: &MongoDb) -> Mongo {
+        static NUMBER: AtomicU32 = AtomicU32::new(0);
+        Mongo { url: format!("{}/d{}?directConnection=true", server.url(), NUMBER.fetch_add(1, Ordering::Relaxed)) }
+    }
+
+    fn admin(server: &MongoDb) -> Mongo {
+        Mongo { url: format!("{}/admin?directConnection=true", server.url()) }
+    }
+
+    /// What an operator says, and the answer.
+    fn command(&self, command: Document) -> Document {
+        let ask = async {
+            let client = Client::with_uri_str(&self.url).await.unwrap();
+            client.default_database().unwrap().run_command(command).await.unwrap()
+        };
+        std::thread::scope(|scope| scope.spawn(|| Runtime::new().unwrap().block_on(ask)).join().unwrap())
+    }
+
+    fn list(&self, command: Document) -> Vec<Document> {
+        let answer = self.command(command);
+        let all = answer.get_document("cursor").unwrap().get_array("firstBatch").unwrap();
+        all.iter().map(|one| one.as_document().unwrap().clone()).collect()
+    }
+
+    fn documents(&self, collection: &str) -> Vec<Document> {
+        self.list(doc! { "find": collection, "sort": { "_id": 1 }, "batchSize": 1_000_000 })
+    }
+}
+
+impl Database for Mongo {
+    fn sink(&self, fields: Value) -> Value {
+        json!({"mongodb": {"url": {"value": self.url}, "collection": "t", "fields": fields}})
+    }
+
+    fn handle(&self, sinks: &Sinks, flow: &str) -> Arc<dyn FlowSink> {
+        open(sinks, &spec(flow, self.sink(json!({"n": "/n"}))))
+    }
+
+    fn numbers(&self) -> Vec<i64> {
+        let mut all: Vec<i64> = self.documents("t").iter().map(|one| one.get_i64("n").unwrap()).collect();
+        all.sort_unstable();
+        all
+    }
+
+    fn tables(&self) -> Vec<String> {
+        let all = self.list(doc! { "listCollections": 1 });
+        let mut names: Vec<String> = all.iter().map(|one| one.get_str("name").unwrap().to_owned()).collect();
+        names.sort();
+        names
+    }
+
+    fn run(&self, command: &str) {
+        self.command(serde_json::from_str(command).unwrap());
+    }
+
+    fn drop_tables(&self) -> bool {
+        self.run(r#"{"dropDatabase": 1}"#);
+        false
+    }
+
+    fn store_origin(&self) {
+        let origin = self.documents("tenure_flow_fence")[0].get_i64("origin").unwrap();
+        self.command(doc! { "insert": "t", "documents": [{ "n": origin }] });
+    }
+
+    fn unfit(&self) -> Value {
+        self.run(r#"{"create": "ring", "capped": true, "size": 4096}"#);
+        self.other_table("ring", json!({}))
+    }
+}

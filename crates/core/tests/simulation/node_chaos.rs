@@ -1,0 +1,71 @@
+//! First chaos, then peace: whatever the world does to a node, it keeps the rules in
+//! `rules.rs`; and when the world stops misbehaving, every flow is where its order says.
+
+use proptest::{prelude::*, test_runner::RngSeed};
+use tenure_testbed::size::size;
+
+use super::world::{Deed, World};
+
+/// The same cases each time. More, and others: `PROPTEST_CASES=20000 PROPTEST_RNG_SEED=7`.
+fn config() -> ProptestConfig {
+    let asked = ProptestConfig::default();
+    let rng_seed = match asked.rng_seed {
+        RngSeed::Random => RngSeed::Fixed(1),
+        fixed @ RngSeed::Fixed(_) => fixed,
+    };
+    ProptestConfig { cases: asked.cases.max(256), rng_seed, failure_persistence: None, ..asked }
+}
+
+proptest! {
+    #![proptest_config(config())]
+
+    #[test]
+    fn a_node_keeps_the_rules_in_chaos_and_heals_in_peace(deeds in chaos(), leave in prop::option::weighted(0.2, any::<bool>())) {
+        let mut world = World::new();
+        deeds.into_iter().for_each(|deed| world.suffer(deed));
+        world.suffer(Deed::Leave(leave));
+        world.make_peace();
+        world.must_have_healed();
+    }
+
+    #[test]
+    fn a_node_that_leaves_ends_though_nothing_works_any_more(deeds in chaos(), alone in any::<bool>()) {
+        let mut world = World::new();
+        deeds.into_iter().for_each(|deed| world.suffer(deed));
+        world.suffer(Deed::Leave(Some(alone)));
+        world.break_for_good();
+        world.must_have_left();
+    }
+}
+
+fn chaos() -> impl Strategy<Value = Vec<Deed>> {
+    prop::collection::vec(any_deed(), 0..160)
+}
+
+fn any_deed() -> impl Strategy<Value = Deed> {
+    let byte = any::<u8>;
+    prop_oneof![
+        10 => (1u64..900).prop_map(Deed::Pass),
+        1 => (900u64..9000).prop_map(Deed::Freeze),
+        8 => (1u8..6).prop_map(Deed::Hear),
+        1 => Just(Deed::BreakWatch),
+        12 => (byte(), byte()).prop_map(|(which, how)| Deed::Answer { which, how }),
+        8 => (byte(), byte()).prop_map(|(which, how)| Deed::Pipeline { which, how }),
+        10 => (byte(), byte()).prop_map(|(flow, what)| Deed::Order { flow, what }),
+        1 => Just(Deed::Expire),
+        1 => any::<bool>().prop_map(Deed::Store),
+        1 => any::<bool>().prop_map(Deed::Sink),
+        1 => prop::option::weighted(0.05, any::<bool>()).prop_map(Deed::Leave),
+    ]
+}
+
+#[test]
+fn thousands_of_flows_at_rest_cost_a_tick_nothing() {
+    let mut world = World::new();
+    world.run_many(size(2_000, 10_000));
+    let began = std::time::Instant::now();
+    world.rest(20_000);
+    // Were each tick to look at each flow, this would take minutes.
+    assert!(began.elapsed().as_secs() < 2, "20,000 ticks took {:?}", began.elapsed());
+    assert_eq!(world.list_again(), 0, "the same list once more is no news");
+}

@@ -1,0 +1,158 @@
+//! The embedded engine keeps the contract: alone, and as a cluster of three; directly and through
+//! a client. So does any store through a gate.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::future::{BoxFuture, ready};
+use tenure_store::{Store, contract::Bench};
+use tenure_store_embedded::{OpenGate, RaftTiming, Remote};
+
+use crate::support::{Cluster, Network, gated::Gated};
+
+/// A cluster, seen through two handles.
+struct ClusterBench {
+    cluster: Cluster,
+    store: Arc<dyn Store>,
+    other: Arc<dyn Store>,
+    start: tokio::time::Instant,
+}
+
+impl ClusterBench {
+    fn new(cluster: Cluster, store: Arc<dyn Store>, other: Arc<dyn Store>) -> ClusterBench {
+        ClusterBench { cluster, store, other, start: tokio::time::Instant::now() }
+    }
+
+    /// One server; a client of it, and itself.
+    async fn single() -> ClusterBench {
+        let cluster = Cluster::of(1).await;
+        let addrs = vec![cluster.servers[0].addr().to_owned()];
+        let remote = Remote::connect_by(cluster.network.at("client"), addrs, RaftTiming::default());
+        let own = cluster.store(0);
+        ClusterBench::new(cluster, Arc::new(remote), own)
+    }
+
+    /// Three servers; a follower, which sends all on, and the leader.
+    async fn three() -> ClusterBench {
+        let cluster = Cluster::of(3).await;
+        let leader = cluster.leader().await;
+        let (store, other) = (cluster.store((leader + 1) % 3), cluster.store(leader));
+        ClusterBench::new(cluster, store, other)
+    }
+
+    /// Three servers; a client of all, and a follower.
+    async fn remote() -> ClusterBench {
+        let cluster = Cluster::of(3).await;
+        let addrs = cluster.servers.iter().map(|server| server.addr().to_owned()).collect();
+        let remote = Remote::connect_by(cluster.network.at("client"), addrs, RaftTiming::default());
+        let other = cluster.store(cluster.follower().await);
+        ClusterBench::new(cluster, Arc::new(remote), other)
+    }
+}
+
+impl Bench for ClusterBench {
+    fn store(&self) -> Arc<dyn Store> {
+        Arc::clone(&self.store)
+    }
+
+    fn other_handle(&self) -> Arc<dyn Store> {
+        Arc::clone(&self.other)
+    }
+
+    fn ttl(&self) -> Duration {
+        Duration::from_millis(1_000)
+    }
+
+    fn pass(&self, time: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(tokio::time::sleep(time))
+    }
+
+    fn now(&self) -> Duration {
+        self.start.elapsed()
+    }
+
+    fn compact(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {
+            for server in &self.cluster.servers {
+                // A read brings the server up to date: what it has yet to hear it would not forget.
+                server.store().read(vec![]).await.expect("a read");
+                server.forget_history();
+            }
+        })
+    }
+
+    fn lose_next_answer(&self) {
+        self.cluster.network.lose_next_answer();
+    }
+}
+
+/// A memory store, through a client of the only server that has it.
+struct GateBench {
+    gated: Gated,
+    _gate: OpenGate,
+    network: Network,
+    remote: Arc<dyn Store>,
+}
+
+impl GateBench {
+    async fn new() -> GateBench {
+        let (gated, network) = (Gated::default(), Network::default());
+        let (addr, gate) = gated.open().await;
+        let remote = Remote::connect_by(network.at("client"), vec![addr], RaftTiming::default());
+        GateBench { gated, _gate: gate, network, remote: Arc::new(remote) }
+    }
+}
+
+impl Bench for GateBench {
+    fn store(&self) -> Arc<dyn Store> {
+        Arc::clone(&self.remote)
+    }
+
+    fn other_handle(&self) -> Arc<dyn Store> {
+        Arc::new(self.gated.memory.clone())
+    }
+
+    fn ttl(&self) -> Duration {
+        Duration::from_millis(200)
+    }
+
+    /// The memory's clock stands still while requests are on their way.
+    fn pass(&self, time: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            tokio::time::sleep(time).await;
+            self.gated.memory.advance(time);
+        })
+    }
+
+    fn now(&self) -> Duration {
+        self.gated.memory.now()
+    }
+
+    fn compact(&self) -> BoxFuture<'_, ()> {
+        self.gated.memory.compact();
+        Box::pin(ready(()))
+    }
+
+    fn lose_next_answer(&self) {
+        self.network.lose_next_answer();
+    }
+}
+
+mod one_server {
+    use super::ClusterBench;
+    tenure_store::contract! { #[tokio::test(flavor = "multi_thread", worker_threads = 2)] ClusterBench::single().await }
+}
+
+mod three_servers {
+    use super::ClusterBench;
+    tenure_store::contract! { #[tokio::test(flavor = "multi_thread", worker_threads = 2)] ClusterBench::three().await }
+}
+
+mod a_client_of_three {
+    use super::ClusterBench;
+    tenure_store::contract! { #[tokio::test(flavor = "multi_thread", worker_threads = 2)] ClusterBench::remote().await }
+}
+
+mod a_client_of_a_gate {
+    use super::GateBench;
+    tenure_store::contract! { #[tokio::test(flavor = "multi_thread", worker_threads = 2)] GateBench::new().await }
+}

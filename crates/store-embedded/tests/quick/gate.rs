@@ -1,0 +1,150 @@
+//! Servers whose store is kept elsewhere, and those who talk to them.
+
+use std::{
+    collections::BTreeSet,
+    io::Write,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
+
+use tenure_store::Store;
+use tenure_store_embedded::{Embedded, EngineConfig, Notifier, RaftTiming, Remote, TcpTransport, Transport as _};
+
+use crate::support::{self, Network, gated::Gated, get, put, wait_for};
+
+const PATIENCE: Duration = Duration::from_millis(300);
+
+/// A client that gives up soon.
+fn client(addrs: Vec<String>) -> (Remote, Arc<dyn Store>) {
+    let timing = RaftTiming { offer: PATIENCE, ..RaftTiming::default() };
+    let remote = Remote::connect_by(Arc::new(TcpTransport), addrs, timing);
+    (remote.clone(), Arc::new(remote))
+}
+
+/// Why it cannot be read.
+async fn unavailable(store: &Arc<dyn Store>) -> String {
+    store.read(vec!["".into()]).await.expect_err("nobody should answer").why
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_finds_servers_after_all_were_replaced() {
+    let gated = Gated::default();
+    let (remote, store) = client(Vec::new());
+    assert_eq!(unavailable(&store).await, "no server is known");
+    let (one, two) = (gated.open().await, gated.open().await);
+    remote.seek(vec![one.0.clone()]);
+    put(&store, "a", "1").await;
+    remote.status().await.expect("a status");
+    let known: BTreeSet<String> = remote.members().into_iter().map(|member| member.addr).collect();
+    assert_eq!(known, BTreeSet::from([one.0.clone(), two.0.clone()]));
+    gated.close(one).await;
+    assert!(get(&store, "a").await.is_some(), "it has learnt of the other one");
+    gated.close(two).await;
+    unavailable(&store).await;
+    let silent = remote.silent_for();
+    assert!(silent >= PATIENCE, "{silent:?}");
+    let three = gated.open().await;
+    remote.seek(vec![three.0.clone()]);
+    assert!(get(&store, "a").await.is_some(), "it has been told of the next one");
+    assert!(remote.silent_for() < silent);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_gate_ends_with_its_connections() {
+    let gated = Gated::default();
+    let (addr, gate) = gated.open().await;
+    let (_, store) = client(vec![addr.clone()]);
+    let mut watch = store.watch(vec!["".into()], None).await.expect("a watch");
+    watch.next().await.expect("a list");
+    gate.close().await;
+    assert_eq!(watch.next().await, None);
+    unavailable(&store).await;
+    // The address is free at once.
+    let again = gated.open_at(&addr).await;
+    put(&store, "a", "1").await;
+    drop(again);
+    wait_for("its end", || async { TcpTransport.listen(&addr).await.ok() }).await;
+}
+
+/// The log of this thread.
+#[derive(Clone, Default)]
+struct Log(Arc<Mutex<Vec<u8>>>);
+
+impl Write for Log {
+    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).write(bytes)
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        Ok(())
+    }
+}
+
+impl Log {
+    fn says(&self, what: &str) -> bool {
+        String::from_utf8_lossy(&self.0.lock().unwrap_or_else(PoisonError::into_inner)).contains(what)
+    }
+}
+
+#[tokio::test]
+async fn clients_of_a_cluster_that_began_anew_are_refused_and_their_log_says_why() {
+    let log = Log::default();
+    let writer = log.clone();
+    let lines = tracing_subscriber::fmt().with_ansi(false).with_writer(move || writer.clone()).finish();
+    let _log = tracing::subscriber::set_default(lines);
+    let gated = Gated::default();
+    let (addr, _gate) = gated.open().await;
+    let (_, store) = client(vec![addr.clone()]);
+    put(&store, "a", "1").await;
+    let mut watch = store.watch(vec!["".into()], None).await.expect("a watch");
+    watch.next().await.expect("a list");
+    gated.cluster.send_replace(8);
+    assert_eq!(watch.next().await, None);
+    assert!(unavailable(&store).await.contains("another cluster"));
+    assert!(log.says(&format!("{addr} cannot be talked to: it belongs to another cluster")));
+    put(&client(vec![addr]).1, "a", "2").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_server_that_keeps_its_own_store_is_told_that_it_is_in_the_wrong_place() {
+    let gated = Gated::default();
+    let (addr, _gate) = gated.open().await;
+    let dir = tempfile::tempdir().expect("a directory");
+    let config = support::config(dir.path(), "server", &Network::default());
+    let refused = Embedded::start(EngineConfig { join: vec![addr], ..config }).await.err().expect("no way in");
+    assert!(refused.to_string().contains("--store"), "{refused}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_is_told_while_a_server_is_away_is_told_once_when_it_is_back() {
+    let gated = Gated::default();
+    let (addr, gate) = gated.open().await;
+    let notifier = Notifier::new(Arc::new(TcpTransport));
+    notifier.keep(BTreeSet::from([addr.clone()]));
+    gated.hear(1).await;
+    gate.close().await;
+    for _ in 0..100 {
+        notifier.tell();
+    }
+    let gate = gated.open_at(&addr).await;
+    gated.hear(2).await;
+    notifier.tell();
+    gated.hear(3).await;
+    gate.close().await;
+    assert_eq!(gated.heard(), 3);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn who_is_no_server_any_more_is_told_nothing() {
+    let (former, other) = (Gated::default(), Gated::default());
+    let ((gone, gate), (there, _gate)) = (former.open().await, other.open().await);
+    let notifier = Notifier::new(Arc::new(TcpTransport));
+    notifier.keep(BTreeSet::from([gone, there.clone()]));
+    former.hear(1).await;
+    other.hear(1).await;
+    notifier.keep(BTreeSet::from([there]));
+    notifier.tell();
+    other.hear(2).await;
+    gate.close().await;
+    assert_eq!(former.heard(), 1);
+}

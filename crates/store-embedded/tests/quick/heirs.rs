@@ -1,0 +1,38 @@
+//! Whoever is said to be gone is replaced as the store's leader at once; to be wrong about it costs an election.
+
+use std::time::Duration;
+
+use tenure_store_embedded::{EngineConfig, RaftTiming};
+
+use crate::support::{Cluster, get, put, wait_for};
+
+/// No test waits for an election that comes by itself.
+fn patient(config: EngineConfig) -> EngineConfig {
+    let (election_min, election_max) = (Duration::from_secs(100), Duration::from_secs(200));
+    EngineConfig { timing: RaftTiming { election_min, election_max, ..RaftTiming::default() }, ..config }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_dead_leader_is_replaced_without_an_election_timeout_and_a_living_one_steps_down() {
+    let mut cluster = Cluster::with(3, patient).await;
+    put(&cluster.store(0), "a", "1").await;
+    for dies in [false, true] {
+        let leader = cluster.leader().await;
+        let addr = cluster.servers[leader].addr().to_owned();
+        let term = cluster.servers[leader].status().term;
+        if dies {
+            cluster.servers.remove(leader).shutdown().await;
+        }
+        for server in &cluster.servers {
+            server.succeed(&addr).await;
+        }
+        wait_for("another leader", || async {
+            let status = cluster.servers[cluster.leader_now()?].status();
+            (status.term > term).then_some(())
+        })
+        .await;
+        assert!(get(&cluster.store(0), "a").await.is_some());
+        put(&cluster.store(1), "a", "2").await;
+    }
+    cluster.shutdown().await;
+}

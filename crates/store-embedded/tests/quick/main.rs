@@ -1,0 +1,11 @@
+//! Real servers in this process, with real sockets and files. Part of `cargo test`.
+
+#[path = "../support/mod.rs"]
+mod support;
+
+mod contract;
+mod disk;
+mod gate;
+mod heirs;
+mod recovered;
+mod room;

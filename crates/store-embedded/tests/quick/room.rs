@@ -1,0 +1,115 @@
+//! A disk that is full for a while, and a process that may open no more files: a snapshot can wait.
+
+use std::{
+    io,
+    path::Path,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+};
+
+use rustix::io::Errno;
+use tenure_store::Txn;
+use tenure_store_embedded::{Embedded, EngineConfig, FileHandle, Filesystem, Hold, System};
+
+use crate::support::{Noted, put, wait_for};
+
+/// The system's files, but no new snapshot while it is `crowded`.
+#[derive(Debug)]
+struct Crowded {
+    error: Errno,
+    crowded: AtomicBool,
+    refused: AtomicU64,
+}
+
+impl Crowded {
+    fn by(error: Errno) -> Arc<Crowded> {
+        Arc::new(Crowded { error, crowded: AtomicBool::new(true), refused: AtomicU64::new(0) })
+    }
+}
+
+impl Filesystem for Crowded {
+    fn take(&self, dir: &Path) -> io::Result<Option<Box<dyn Hold>>> {
+        System.take(dir)
+    }
+
+    fn names(&self, dir: &Path) -> io::Result<Vec<String>> {
+        System.names(dir)
+    }
+
+    fn open(&self, path: &Path) -> io::Result<Arc<dyn FileHandle>> {
+        System.open(path)
+    }
+
+    fn create(&self, path: &Path) -> io::Result<Arc<dyn FileHandle>> {
+        let is_snapshot = path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("snapshot-"));
+        if is_snapshot && self.crowded.load(Ordering::SeqCst) {
+            self.refused.fetch_add(1, Ordering::SeqCst);
+            return Err(self.error.into());
+        }
+        System.create(path)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        System.rename(from, to)
+    }
+
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        System.remove(path)
+    }
+
+    fn sync_names(&self, dir: &Path) -> io::Result<()> {
+        System.sync_names(dir)
+    }
+}
+
+/// A server that takes a snapshot every 20 entries.
+async fn start(dir: &Path, filesystem: Arc<Crowded>) -> (Embedded, Noted) {
+    let noted = Noted::default();
+    let config = EngineConfig {
+        fatal: noted.hook(),
+        snapshot_entries: 20,
+        filesystem,
+        ..EngineConfig::new(dir.join("data"), "alone", "127.0.0.1:0")
+    };
+    (Embedded::start(config).await.expect("the server starts"), noted)
+}
+
+async fn a_snapshot_waits_for_room(error: Errno) {
+    let dir = tempfile::tempdir().expect("a directory");
+    let filesystem = Crowded::by(error);
+    let (server, noted) = start(dir.path(), Arc::clone(&filesystem)).await;
+    for n in 0..30 {
+        put(&server.store(), &format!("before/{n}"), "v").await;
+    }
+    wait_for("a snapshot is refused", || async { (filesystem.refused.load(Ordering::SeqCst) > 0).then_some(()) }).await;
+    for n in 0..30 {
+        put(&server.store(), &format!("meanwhile/{n}"), "v").await;
+    }
+    filesystem.crowded.store(false, Ordering::SeqCst);
+    wait_for("a snapshot is taken", || async {
+        let names = System.names(&dir.path().join("data")).expect("the data directory");
+        names.iter().any(|name| name.starts_with("snapshot-") && !name.ends_with(".tmp")).then_some(())
+    })
+    .await;
+    assert!(!noted.happened(), "{error}: the process would have ended: {:?}", noted.first());
+    server.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_snapshot_that_finds_no_room_is_taken_later_and_the_store_goes_on() {
+    tokio::join!(a_snapshot_waits_for_room(Errno::NOSPC), a_snapshot_waits_for_room(Errno::MFILE));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_snapshot_that_a_failing_disk_refuses_ends_the_process() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (server, noted) = start(dir.path(), Crowded::by(Errno::IO)).await;
+    wait_for("the process would end", || async {
+        drop(server.store().commit(Txn::new().put("k", *b"v")).await);
+        noted.first()
+    })
+    .await;
+    server.shutdown().await;
+}

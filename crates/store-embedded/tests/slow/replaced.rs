@@ -1,0 +1,243 @@
+//! Servers come and go, each new one with an empty disk: what is left takes writes, and only who lives votes.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use futures_util::future::join_all;
+use tenure_store_embedded::{Embedded, EngineConfig, RaftTiming};
+
+use crate::support::{Cluster, Noted, get, put, wait_for};
+
+/// Whoever dies is relieved after two seconds here.
+fn quick(config: EngineConfig) -> EngineConfig {
+    EngineConfig { timing: RaftTiming { relief: Duration::from_secs(2), ..RaftTiming::default() }, ..config }
+}
+
+async fn three() -> Cluster {
+    let cluster = Cluster::with(3, quick).await;
+    put(&cluster.store(0), "kept", "1").await;
+    cluster
+}
+
+async fn add(cluster: &mut Cluster) {
+    cluster.grow_with(quick).await;
+}
+
+/// Waits until those who vote are so many, and all of them are there.
+async fn living_voters(cluster: &Cluster, count: usize) {
+    let alive: BTreeSet<u64> = cluster.servers.iter().map(|server| server.status().id).collect();
+    wait_for(&format!("{count} voters, all alive"), || async {
+        let status = cluster.servers[cluster.leader_now()?].status();
+        let voters: BTreeSet<u64> = status.voters().map(|member| member.id).collect();
+        (voters.len() == count && voters.is_subset(&alive)).then_some(())
+    })
+    .await;
+    put(&cluster.store(0), "written", "then").await;
+}
+
+async fn ends_well(cluster: Cluster) {
+    let last = cluster.servers.len() - 1;
+    assert!(get(&cluster.store(last), "kept").await.is_some(), "what was written first is there");
+    cluster.shutdown().await;
+}
+
+/// The first server of the list gives its vote back and ends.
+async fn first_leaves(cluster: &mut Cluster) {
+    let old = cluster.servers.remove(0);
+    old.leave().await.expect("it gives its vote back");
+    old.shutdown().await;
+    put(&cluster.store(0), "written", "then").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_server_comes_before_each_old_one_leaves() {
+    let mut cluster = three().await;
+    for _ in 0..3 {
+        add(&mut cluster).await;
+        first_leaves(&mut cluster).await;
+        living_voters(&cluster, 3).await;
+    }
+    ends_well(cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_old_server_leaves_before_a_new_one_comes() {
+    let mut cluster = three().await;
+    for _ in 0..3 {
+        first_leaves(&mut cluster).await;
+        add(&mut cluster).await;
+        living_voters(&cluster, 3).await;
+    }
+    ends_well(cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn servers_that_die_are_relieved_by_new_ones() {
+    let mut cluster = three().await;
+    for _ in 0..3 {
+        cluster.servers.remove(0).shutdown().await;
+        put(&cluster.store(0), "written", "then").await;
+        add(&mut cluster).await;
+        living_voters(&cluster, 3).await;
+    }
+    ends_well(cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn servers_that_lose_their_disks_come_back_under_their_names_without_an_operator() {
+    let mut cluster = three().await;
+    for _ in 0..3 {
+        cluster.servers.remove(0).shutdown().await;
+        let config = cluster.configs.remove(0);
+        std::fs::remove_dir_all(&config.data_dir).expect("its disk is gone");
+        let join = cluster.servers.iter().map(|server| server.addr().to_owned()).collect();
+        let config = EngineConfig { join, ..config };
+        cluster.servers.push(Embedded::start(config.clone()).await.expect("it is taken in"));
+        cluster.configs.push(config);
+        living_voters(&cluster, 3).await;
+        let status = cluster.servers[cluster.leader().await].status();
+        let names: BTreeSet<&String> = status.members.iter().map(|member| &member.name).collect();
+        wait_for("its former self to be forgotten", || async {
+            (cluster.servers[cluster.leader_now()?].status().members.len() == 3).then_some(())
+        })
+        .await;
+        assert_eq!(names.len(), 3);
+    }
+    ends_well(cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn all_old_servers_leave_at_once_and_the_new_ones_go_on() {
+    for new_ones_vote in [true, false] {
+        let mut cluster = three().await;
+        for _ in 0..3 {
+            add(&mut cluster).await;
+        }
+        if new_ones_vote {
+            cluster.wait_for_voters(5).await;
+        }
+        let old: Vec<Embedded> = cluster.servers.drain(..3).collect();
+        let left = join_all(old.iter().map(async |server| {
+            let left = server.leave().await;
+            server.shutdown().await;
+            left
+        }));
+        assert!(left.await.iter().all(Result::is_ok));
+        living_voters(&cluster, 3).await;
+        ends_well(cluster).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_last_server_keeps_its_vote_and_others_may_come_again() {
+    let mut cluster = three().await;
+    for _ in 0..2 {
+        first_leaves(&mut cluster).await;
+        living_voters(&cluster, 1).await;
+    }
+    let refused = cluster.servers[0].leave().await.expect_err("nobody is left to vote");
+    assert!(refused.why.contains("the last server"), "{}", refused.why);
+    add(&mut cluster).await;
+    add(&mut cluster).await;
+    living_voters(&cluster, 3).await;
+    ends_well(cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn five_become_three_as_they_die_and_three_stay_three() {
+    let mut cluster = Cluster::with(5, quick).await;
+    put(&cluster.store(0), "kept", "1").await;
+    for _ in 0..2 {
+        let follower = cluster.follower().await;
+        cluster.servers.remove(follower).shutdown().await;
+        living_voters(&cluster, 3).await;
+    }
+    let follower = cluster.follower().await;
+    cluster.servers.remove(follower).shutdown().await;
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    assert_eq!(cluster.servers[cluster.leader().await].status().voters().count(), 3);
+    ends_well(cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_removed_server_that_starts_with_its_old_disk_joins_anew() {
+    let mut cluster = three().await;
+    // The founder has no --join: what it knows of the others is in its log.
+    let (old, config) = (cluster.servers.remove(0), cluster.configs.remove(0));
+    let id = old.status().id;
+    old.leave().await.expect("it gives its vote back");
+    old.shutdown().await;
+    let again = Embedded::start(config.clone()).await.expect("it joins anew");
+    assert_ne!(again.status().id, id, "no id is given twice");
+    assert_eq!(again.status().cluster, cluster.servers[0].status().cluster);
+    cluster.servers.push(again);
+    living_voters(&cluster, 3).await;
+    // And once more, as the one that it is now.
+    let again = cluster.servers.pop().expect("the last one");
+    again.shutdown().await;
+    cluster.servers.push(Embedded::start(config).await.expect("it goes on"));
+    living_voters(&cluster, 3).await;
+    ends_well(cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_removed_server_that_hears_of_it_only_later_ends_and_joins_when_it_is_started_again() {
+    let mut cluster = three().await;
+    let (old, config) = (cluster.servers.remove(0), cluster.configs.remove(0));
+    old.leave().await.expect("it gives its vote back");
+    old.shutdown().await;
+    let noted = Noted::default();
+    cluster.network.isolate(&config.bind);
+    let alone = Embedded::start(EngineConfig { fatal: noted.hook(), ..config.clone() }).await.expect("nobody says no");
+    assert!(!alone.status().has_quorum && !noted.happened());
+    cluster.network.heal();
+    wait_for("the news", || async { noted.happened().then_some(()) }).await;
+    assert!(noted.first().is_some_and(|fatal| fatal.what.contains("was removed")));
+    alone.shutdown().await;
+    cluster.servers.push(Embedded::start(config).await.expect("it joins anew"));
+    living_voters(&cluster, 3).await;
+    ends_well(cluster).await;
+}
+
+/// Three servers of which each is forgotten after three seconds of silence if it does not vote, and a fourth.
+async fn soon_forgotten() -> (Cluster, fn(EngineConfig) -> EngineConfig) {
+    let brief = |config| {
+        let config = quick(config);
+        EngineConfig { timing: RaftTiming { forget: Duration::from_secs(3), ..config.timing }, ..config }
+    };
+    (Cluster::with(3, brief).await, brief)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_newcomer_has_not_been_silent_for_as_long_as_its_leader_leads() {
+    let (mut cluster, brief) = soon_forgotten().await;
+    tokio::time::sleep(Duration::from_secs(4)).await;
+    cluster.grow_with(brief).await;
+    let newcomer = cluster.servers[3].status().id;
+    wait_for("the newcomer to be heard", || async {
+        let status = cluster.servers[cluster.leader_now()?].status();
+        status.members.iter().any(|member| member.id == newcomer && member.reachable == Some(true)).then_some(())
+    })
+    .await;
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_server_that_was_forgotten_while_it_was_cut_off_ends_and_joins_when_it_is_started_again() {
+    let (mut cluster, brief) = soon_forgotten().await;
+    let noted = Noted::default();
+    cluster.grow_with(|config| EngineConfig { fatal: noted.hook(), ..brief(config) }).await;
+    let (away, config) = (cluster.servers.remove(3), cluster.configs.remove(3));
+    wait_for("it to be a member", || async { away.status().has_quorum.then_some(()) }).await;
+    cluster.network.isolate(&config.bind);
+    wait_for("it to be forgotten", || async {
+        (cluster.servers[cluster.leader_now()?].status().members.len() == 3).then_some(())
+    })
+    .await;
+    cluster.network.heal();
+    wait_for("the news", || async { noted.happened().then_some(()) }).await;
+    away.shutdown().await;
+    let again = Embedded::start(config).await.expect("it joins anew");
+    wait_for("it to be a member", || async { again.status().has_quorum.then_some(()) }).await;
+    again.shutdown().await;
+    cluster.shutdown().await;
+}

@@ -1,0 +1,107 @@
+//! A server that slept, or that a database forgot, and what it may still do.
+
+use std::{sync::Arc, time::Duration};
+
+use tenure_store::{Committed, Store, Txn};
+use tenure_store_journal::{Journal, Settings, driver::Driver, table::SharedTable};
+
+use crate::support::{Way, keys, put, settings};
+
+/// It looks for others only when it is asked something, as if it slept in between.
+fn asleep(name: &str) -> Settings {
+    Settings { look: Duration::from_secs(3600), snapshot_every: 20, ..settings(name) }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_server_that_slept_through_two_snapshots_writes_where_others_read() {
+    let table = SharedTable::default();
+    let sleeper = Journal::open(Arc::new(table.clone()), asleep("sleeper")).await.expect("a store");
+    put(&sleeper, "first", b"1").await;
+    let awake = Journal::open(Arc::new(table.clone()), asleep("awake")).await.expect("a store");
+    for n in 0..100 {
+        put(&awake, "n", &[n]).await;
+        // A snapshot is saved beside the commits.
+        tokio::task::yield_now().await;
+    }
+    let begins = table.rows().read(tenure_store_journal::driver::Space::Log, 0).rows[0].at;
+    assert!(begins > 40, "the log still begins at {begins}");
+
+    put(&sleeper, "late", b"1").await;
+    assert_eq!(keys(&awake, "").await, ["first", "late", "n"]);
+    assert_eq!(sleeper.position(), awake.position());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_commit_without_an_answer_that_others_have_trimmed_is_not_made_again() {
+    let table = SharedTable::default();
+    let way = Way::to(Arc::new(table.clone()));
+    let patient = Settings { patience: Duration::from_secs(5), ..asleep("patient") };
+    let patient = Journal::open(Arc::clone(&way) as Arc<dyn Driver>, patient).await.expect("a store");
+    let awake = Journal::open(Arc::new(table), asleep("awake")).await.expect("a store");
+    way.lose_next_answer();
+    let others = async {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+        for n in 0..100 {
+            put(&awake, "n", &[n]).await;
+            tokio::task::yield_now().await;
+        }
+    };
+    let (committed, ()) = tokio::join!(patient.commit(Txn::new().put("once", *b"1")), others);
+    assert!(matches!(committed, Committed::Unknown(_)), "{committed}");
+    let there = awake.read(vec!["once".into()]).await.expect("a read").entries;
+    assert_eq!(there[0].created, there[0].modified);
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_is_too_large_for_a_row_happens_at_once_and_outlives_a_snapshot() {
+    let table = SharedTable::default();
+    let one = Journal::open(Arc::new(table.clone()), asleep("one")).await.expect("a store");
+    let two = Journal::open(Arc::new(table.clone()), asleep("two")).await.expect("a store");
+    let large = vec![7; 450 * 1024];
+    let committed = one.commit(Txn::new().put("a", large.clone()).put("b", large.clone())).await;
+    assert!(matches!(committed, Committed::Done(_)), "{committed}");
+    for n in 0..50 {
+        put(&two, "n", &[n]).await;
+        tokio::task::yield_now().await;
+    }
+    let three = Journal::open(Arc::new(table), asleep("three")).await.expect("a store");
+    for server in [&one, &two, &three] {
+        let read = server.read(vec!["a".into(), "b".into()]).await.expect("a read").entries;
+        assert!(read.iter().all(|entry| *entry.value == *large && entry.modified == read[0].modified));
+        assert_eq!((read.len(), server.position()), (2, one.position()));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_newcomer_goes_on_from_a_snapshot_in_the_same_cluster() {
+    let table = SharedTable::default();
+    let one = Journal::open(Arc::new(table.clone()), asleep("one")).await.expect("a store");
+    // With the first entry these are 60, so nothing follows the last snapshot.
+    for n in 0..59 {
+        put(&one, &format!("k{n}"), &[n]).await;
+        tokio::task::yield_now().await;
+    }
+    let two = Journal::open(Arc::new(table.clone()), asleep("two")).await.expect("a store");
+    assert_eq!((*two.cluster().borrow(), two.position()), (*one.cluster().borrow(), one.position()));
+    assert!(matches!(two.commit(Txn::new().delete("k7")).await, Committed::Done(_)));
+    assert_eq!(keys(&one, "k").await.len(), 58);
+}
+
+#[tokio::test(start_paused = true)]
+async fn whoever_found_a_log_without_its_beginning_founds_nothing() {
+    let table = SharedTable::default();
+    let one = Journal::open(Arc::new(table.clone()), asleep("one")).await.expect("a store");
+    for n in 0..50 {
+        put(&one, "n", &[n]).await;
+        tokio::task::yield_now().await;
+    }
+    // Somebody who had seen no log, slept, and died right after its first entry.
+    let stray = tenure_store_journal::driver::JournalRow { at: 0, tag: 1, body: vec![1, 0, 5] };
+    assert!(table.rows().put(
+        tenure_store_journal::driver::Space::Log,
+        stray,
+        tenure_store_journal::driver::If::Absent
+    ));
+    let two = Journal::open(Arc::new(table.clone()), asleep("two")).await.expect("a store");
+    assert_eq!((*two.cluster().borrow(), two.position()), (*one.cluster().borrow(), one.position()));
+}

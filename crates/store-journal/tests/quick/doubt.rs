@@ -1,0 +1,155 @@
+//! Lost, late and doubled requests: what was acknowledged happened once.
+
+use std::{
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use futures_util::future::{BoxFuture, join_all};
+use tenure_store::{Committed, Guard, Store, Txn};
+use tenure_store_journal::{
+    Journal, Settings,
+    driver::{Driver, Failed, If, JournalRow, Page, Space},
+    table::{MemoryTable, SharedTable},
+};
+use tokio::time::sleep;
+
+use crate::support::settings;
+
+/// A way on which each request may get lost, or come late, or twice, and each answer may get lost.
+struct BadWay {
+    to: SharedTable,
+    dice: Mutex<u64>,
+    /// In a hundred requests, so many of each kind.
+    share: u64,
+    well: Arc<AtomicBool>,
+}
+
+impl BadWay {
+    fn roll(&self, below: u64) -> u64 {
+        let mut dice = self.dice.lock().unwrap();
+        // The generator of Steele and others, "SplitMix".
+        *dice = dice.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mixed = (*dice ^ (*dice >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb) % below
+    }
+
+    fn call<T: Send + 'static>(
+        &self,
+        verb: impl Fn(&mut MemoryTable) -> T + Send + 'static,
+    ) -> BoxFuture<'_, Result<T, Failed>> {
+        Box::pin(async move {
+            sleep(Duration::from_micros(self.roll(3_000))).await;
+            let fate = if self.well.load(Relaxed) { 100 } else { self.roll(100) / self.share };
+            let late = Duration::from_millis(self.roll(200));
+            let (to, lost) = (self.to.clone(), Err(Failed::NoAnswer("lost".to_owned())));
+            match fate {
+                0 => lost,
+                1 => {
+                    drop(verb(&mut self.to.rows()));
+                    lost
+                }
+                2 => {
+                    tokio::spawn(async move {
+                        sleep(late).await;
+                        drop(verb(&mut to.rows()));
+                    });
+                    lost
+                }
+                3 => {
+                    let answer = verb(&mut self.to.rows());
+                    tokio::spawn(async move {
+                        sleep(late).await;
+                        drop(verb(&mut to.rows()));
+                    });
+                    Ok(answer)
+                }
+                _ => Ok(verb(&mut self.to.rows())),
+            }
+        })
+    }
+}
+
+impl Driver for BadWay {
+    fn read(&self, space: Space, from: u64) -> BoxFuture<'_, Result<Page, Failed>> {
+        self.call(move |table| table.read(space, from))
+    }
+
+    fn put(&self, space: Space, row: JournalRow, condition: If) -> BoxFuture<'_, Result<bool, Failed>> {
+        self.call(move |table| table.put(space, row.clone(), condition))
+    }
+
+    fn remove(&self, space: Space, at: u64, tag: u64) -> BoxFuture<'_, Result<bool, Failed>> {
+        self.call(move |table| table.remove(space, at, tag))
+    }
+
+    fn trim(&self, space: Space, below: u64) -> BoxFuture<'_, Result<(), Failed>> {
+        self.call(move |table| table.trim(space, below))
+    }
+}
+
+/// Six writers at three servers count together; gives what they counted, how often they were told "done", and how often
+/// nobody knew.
+async fn count(seed: u64) -> (u64, u64, u64) {
+    let (table, well) = (SharedTable::default(), Arc::new(AtomicBool::new(true)));
+    // Every other time so impatient that some commits stay unknown.
+    let patience = Duration::from_millis(if seed.is_multiple_of(2) { 2_000 } else { 30 });
+    let settings = |name: &str| Settings { patience, snapshot_every: 50, ..settings(name) };
+    let mut servers = Vec::new();
+    for (n, name) in ["one", "two", "three"].into_iter().enumerate() {
+        let dice = Mutex::new(seed * 10 + n as u64);
+        let way = BadWay { to: table.clone(), dice, share: 3 + seed % 8, well: Arc::clone(&well) };
+        servers.push(Journal::open(Arc::new(way), settings(name)).await.expect("a store"));
+    }
+    well.store(false, Relaxed);
+    let (done, unknown) = (AtomicU64::new(0), AtomicU64::new(0));
+    join_all((0..6).map(|writer| {
+        let (store, done, unknown) = (&servers[writer % 3], &done, &unknown);
+        async move {
+            for _ in 0..40 {
+                let Ok(seen) = store.read(vec!["n".into()]).await else { continue };
+                let (guard, n) = match seen.entries.first() {
+                    None => (Guard::Absent("n".into()), 0),
+                    Some(entry) => {
+                        let n = u64::from_le_bytes((*entry.value).try_into().expect("eight bytes"));
+                        (Guard::Unchanged("n".into(), entry.modified), n)
+                    }
+                };
+                match store.commit(Txn::new().guard(guard).put("n", (n + 1).to_le_bytes())).await {
+                    Committed::Done(_) => drop(done.fetch_add(1, Relaxed)),
+                    Committed::Unknown(_) => drop(unknown.fetch_add(1, Relaxed)),
+                    Committed::Refused(_) | Committed::Unavailable(_) => (),
+                }
+            }
+        }
+    }))
+    .await;
+    well.store(true, Relaxed);
+    // What is late comes now.
+    sleep(Duration::from_secs(1)).await;
+    let fresh = Journal::open(Arc::new(table), settings("fresh")).await.expect("a store");
+    let counted = fresh.read(vec!["n".into()]).await.expect("a read");
+    for server in &servers {
+        server.read(vec![]).await.expect("a read");
+        assert_eq!(server.position(), fresh.position(), "seed {seed}");
+    }
+    let counted =
+        counted.entries.first().map_or(0, |n| u64::from_le_bytes((*n.value).try_into().expect("eight bytes")));
+    (counted, done.into_inner(), unknown.into_inner())
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_acknowledged_commit_is_counted_once() {
+    let (mut all, seeds) = ((0, 0, 0), 100);
+    for seed in 0..seeds {
+        let (counted, done, unknown) = count(seed).await;
+        assert!((done..=done + unknown).contains(&counted), "seed {seed}: {counted} of {done} and {unknown} unknown");
+        all = (all.0 + counted, all.1 + done, all.2 + unknown);
+    }
+    let (counted, done, unknown) = all;
+    println!("{seeds} seeds: counted {counted}, acknowledged {done}, unknown {unknown}");
+    assert!(done > 5_000 && unknown > 20, "the way is too good or too bad to tell anything");
+}

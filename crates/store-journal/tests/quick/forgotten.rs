@@ -1,0 +1,288 @@
+//! A database that forgets acknowledged commits: after a failover to a replica that lagged, or from a backup.
+
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use futures_util::future::{BoxFuture, ready};
+use tenure_store::{Change, Committed, Renewal, Store, Txn};
+use tenure_store_journal::{
+    Journal, Recovery, Settings,
+    driver::{Driver, Failed, If, JournalRow, Page, Space},
+    table::{MemoryTable, SharedTable},
+};
+use tokio::time::{Instant, sleep};
+
+use crate::support::{Way, keys, open, put, settings};
+
+#[tokio::test(start_paused = true)]
+async fn nobody_is_served_until_nobody_counts_on_what_is_forgotten() {
+    let table = SharedTable::default();
+    let (one, two) = (open(Arc::new(table.clone()), "one").await, open(Arc::new(table.clone()), "two").await);
+    put(&one, "kept", b"1").await;
+    let backup = table.rows().clone();
+    let lease = one.grant(Duration::from_secs(9)).await.expect("a lease");
+    put(&one, "lost", b"1").await;
+    let before = two.read(vec!["".into()]).await.expect("a read").at;
+    let mut watch = two.watch(vec!["".into()], Some(before)).await.expect("a watch");
+    watch.next().await.expect("progress");
+
+    *table.rows() = backup;
+    let start = Instant::now();
+    // Whoever knew what is lost answers nothing any more; who comes anew hears of it.
+    assert!(two.read(vec!["".into()]).await.is_err());
+    assert!(one.keep_alive(lease).await.is_err());
+    let three = open(Arc::new(table.clone()), "three").await;
+    assert!(three.read(vec!["".into()]).await.is_err());
+    while three.read(vec!["".into()]).await.is_err() {
+        sleep(Duration::from_millis(10)).await;
+    }
+    let silent = start.elapsed();
+    assert!(silent >= Duration::from_secs(1) && silent < Duration::from_secs(3), "{silent:?}");
+
+    assert_eq!(keys(&one, "").await, ["kept"]);
+    assert_eq!(one.keep_alive(lease).await, Ok(Renewal::Gone));
+    assert!(three.grant(Duration::from_secs(9)).await.expect("a lease") > lease);
+    put(&one, "new", b"1").await;
+    assert!(two.read(vec!["".into()]).await.expect("a read").at > before);
+    assert_eq!(watch.next().await, None);
+    let mut again = two.watch(vec!["".into()], Some(before)).await.expect("a watch");
+    assert_eq!(again.next().await.expect("a list")[0], Change::Begin);
+    for server in [&one, &two, &three] {
+        assert_eq!(keys(server, "").await, ["kept", "new"]);
+        assert_eq!(server.position(), one.position());
+    }
+}
+
+/// How long it takes from now until the server answers.
+async fn silence_of(server: &Journal) -> Duration {
+    let start = Instant::now();
+    while server.read(vec![]).await.is_err() {
+        sleep(Duration::from_millis(10)).await;
+    }
+    start.elapsed()
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_silence_outlasts_a_lease_that_is_longer_than_this_servers() {
+    let table = SharedTable::default();
+    let one = open(Arc::new(table.clone()), "one").await;
+    one.grant(Duration::from_secs(30)).await.expect("a lease");
+    let backup = table.rows().clone();
+    put(&one, "lost", b"1").await;
+    *table.rows() = backup;
+    assert!(silence_of(&one).await >= Duration::from_secs(30));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_loss_within_the_silence_has_a_whole_one_of_its_own() {
+    let table = SharedTable::default();
+    let one = open(Arc::new(table.clone()), "one").await;
+    let backup = table.rows().clone();
+    put(&one, "lost", b"1").await;
+    *table.rows() = backup.clone();
+    assert!(one.read(vec![]).await.is_err());
+    sleep(Duration::from_millis(800)).await;
+    *table.rows() = backup;
+    assert!(silence_of(&one).await >= Duration::from_secs(1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_database_that_has_forgotten_everything_keeps_its_cluster_id() {
+    let table = SharedTable::default();
+    let one = open(Arc::new(table.clone()), "one").await;
+    put(&one, "lost", b"1").await;
+    let cluster = *one.cluster().borrow();
+    *table.rows() = Default::default();
+    while one.read(vec!["".into()]).await.is_err() {
+        sleep(Duration::from_millis(10)).await;
+    }
+    assert_eq!((*one.cluster().borrow(), keys(&one, "").await), (cluster, vec![]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn of_two_losses_nothing_is_given_out_twice() {
+    let table = SharedTable::default();
+    let one = open(Arc::new(table.clone()), "one").await;
+    let mut last = None;
+    for _ in 0..3 {
+        let backup = table.rows().clone();
+        let Committed::Done(at) = one.commit(Txn::new().put("k", *b"1")).await else { panic!("not done") };
+        assert!(last < Some(at), "{last:?} and then {at}");
+        last = Some(at);
+        *table.rows() = backup;
+        while one.read(vec!["".into()]).await.is_err() {
+            sleep(Duration::from_millis(10)).await;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_silence_counts_only_while_the_journal_is_seen() {
+    let table = SharedTable::default();
+    let way = Way::to(Arc::new(table.clone()));
+    let one = open(Arc::new(table.clone()), "one").await;
+    let two = open(Arc::clone(&way) as Arc<dyn Driver>, "two").await;
+    let backup = table.rows().clone();
+    put(&one, "lost", b"1").await;
+    *table.rows() = backup;
+    assert!(one.read(vec![]).await.is_err());
+    while two.read(vec![]).await.is_ok() {
+        sleep(Duration::from_millis(10)).await;
+    }
+    // Whoever goes on meanwhile, and is served, is not seen from there.
+    drop(one);
+    way.cut(Duration::from_secs(5));
+    sleep(Duration::from_secs(5)).await;
+    let start = Instant::now();
+    while two.read(vec![]).await.is_err() {
+        sleep(Duration::from_millis(10)).await;
+    }
+    assert!(start.elapsed() >= Duration::from_secs(1), "{:?}", start.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_snapshot_that_comes_after_its_log_is_forgotten_is_not_believed() {
+    let table = SharedTable::default();
+    let often = |name: &str| Settings { snapshot_every: 20, ..settings(name) };
+    let one = Journal::open(Arc::new(table.clone()), often("one")).await.expect("a store");
+    put(&one, "kept", b"1").await;
+    let backup = table.rows().clone();
+    for n in 0..25 {
+        put(&one, "lost", &[n]).await;
+        tokio::task::yield_now().await;
+    }
+    let late = table.rows().read(Space::Snapshot, 0).rows;
+    assert!(!late.is_empty(), "there is no snapshot yet");
+    *table.rows() = backup;
+    late.into_iter().for_each(|row| assert!(table.rows().put(Space::Snapshot, row, If::Absent)));
+
+    sleep(Duration::from_secs(3)).await;
+    assert_eq!(keys(&one, "").await, ["kept"]);
+    let two = Journal::open(Arc::new(table.clone()), often("two")).await.expect("a store");
+    assert_eq!((keys(&two, "").await, two.position()), (vec!["kept".to_owned()], one.position()));
+}
+
+/// The same table, where a read now and then is answered from an older copy.
+struct Lagging {
+    now: SharedTable,
+    then: Mutex<Option<MemoryTable>>,
+}
+
+impl Driver for Lagging {
+    fn read(&self, space: Space, from: u64) -> BoxFuture<'_, Result<Page, Failed>> {
+        match self.then.lock().unwrap().take() {
+            Some(then) => Box::pin(ready(Ok(then.read(space, from)))),
+            None => self.now.read(space, from),
+        }
+    }
+
+    fn put(&self, space: Space, row: JournalRow, condition: If) -> BoxFuture<'_, Result<bool, Failed>> {
+        self.now.put(space, row, condition)
+    }
+
+    fn remove(&self, space: Space, at: u64, tag: u64) -> BoxFuture<'_, Result<bool, Failed>> {
+        self.now.remove(space, at, tag)
+    }
+
+    fn trim(&self, space: Space, below: u64) -> BoxFuture<'_, Result<(), Failed>> {
+        self.now.trim(space, below)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_a_replica_lacks_and_a_newer_snapshot_has_is_not_lost() {
+    // Once the log still has it, and once only a snapshot.
+    for others in [10, 100] {
+        lacks_and_reads(others).await;
+    }
+}
+
+async fn lacks_and_reads(others: u8) {
+    let table = SharedTable::default();
+    let way = Arc::new(Lagging { now: table.clone(), then: Mutex::default() });
+    let settings = |name: &str| Settings { look: Duration::from_secs(3600), snapshot_every: 20, ..settings(name) };
+    let one = Journal::open(Arc::clone(&way) as Arc<dyn Driver>, settings("one")).await.expect("a store");
+    for n in 0..15 {
+        put(&one, "k", &[n]).await;
+    }
+    let two = Journal::open(Arc::new(table.clone()), settings("two")).await.expect("a store");
+    let then = table.rows().clone();
+    put(&one, "k", b"last").await;
+    for n in 0..others {
+        put(&two, "k", &[n]).await;
+        tokio::task::yield_now().await;
+    }
+    assert!(!table.rows().read(Space::Snapshot, 0).rows.is_empty(), "there is no snapshot yet");
+    *way.then.lock().unwrap() = Some(then);
+    let before = two.read(vec![]).await.expect("a read").at;
+    assert_eq!(one.read(vec![]).await.map(|read| read.at), Ok(before));
+    assert_eq!(one.position(), two.position());
+}
+
+/// What is written is there at once, and its writer hears of it after others have looked.
+struct Late(SharedTable);
+
+impl Driver for Late {
+    fn read(&self, space: Space, from: u64) -> BoxFuture<'_, Result<Page, Failed>> {
+        self.0.read(space, from)
+    }
+
+    fn put(&self, space: Space, row: JournalRow, condition: If) -> BoxFuture<'_, Result<bool, Failed>> {
+        Box::pin(async move {
+            let done = self.0.put(space, row, condition).await;
+            sleep(Duration::from_millis(150)).await;
+            done
+        })
+    }
+
+    fn remove(&self, space: Space, at: u64, tag: u64) -> BoxFuture<'_, Result<bool, Failed>> {
+        self.0.remove(space, at, tag)
+    }
+
+    fn trim(&self, space: Space, below: u64) -> BoxFuture<'_, Result<(), Failed>> {
+        self.0.trim(space, below)
+    }
+}
+
+fn large(n: u8) -> Txn {
+    Txn::new().put(n.to_string().as_str(), vec![n; 8 * 1024])
+}
+
+#[tokio::test(start_paused = true)]
+async fn nobody_writes_between_the_large_commits_of_who_makes_the_loss_good() {
+    let table = SharedTable::default();
+    let open = async |name| {
+        let known = settings(name);
+        let recovery = Recovery { begin: |_, _| Ok((0..5).map(large).collect()), ..known.recovery };
+        let opened = Journal::open(Arc::new(Late(table.clone())), Settings { recovery, ..known }).await;
+        opened.expect("a store")
+    };
+    let (one, two) = (open("one").await, open("two").await);
+    put(&one, "lost", b"1").await;
+    let start = Instant::now();
+    *table.rows() = Default::default();
+    while one.read(vec![]).await.is_err() || two.read(vec![]).await.is_err() {
+        assert!(start.elapsed() < Duration::from_secs(5), "they disturb each other for ever");
+        sleep(Duration::from_millis(10)).await;
+    }
+    assert_eq!(keys(&two, "").await, ["0", "1", "2", "3", "4"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_loss_is_made_good_by_commits_that_are_too_large_for_a_row() {
+    let table = SharedTable::default();
+    let known = settings("one");
+    let huge = |_: &_, _| Ok(vec![Txn::new().put("huge", vec![7; 500 * 1024])]);
+    let settings = Settings { recovery: Recovery { begin: huge, ..known.recovery }, ..known };
+    let one = Journal::open(Arc::new(table.clone()), settings).await.expect("a store");
+    put(&one, "lost", b"1").await;
+    *table.rows() = Default::default();
+    let start = Instant::now();
+    while one.read(vec![]).await.is_err() {
+        assert!(start.elapsed() < Duration::from_secs(5), "nobody goes on");
+        sleep(Duration::from_millis(10)).await;
+    }
+    assert_eq!(keys(&one, "").await, ["huge"]);
+}

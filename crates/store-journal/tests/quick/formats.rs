@@ -1,0 +1,120 @@
+//! What was written in each format gives the same state in every later release.
+//!
+//! `tests/formats/N.journal` is a whole table as a release of format N left it: a line with the number of entries and the
+//! digest of the state, then a line for each row. A new format adds a file, which `RECORD=1` writes; none is ever changed.
+
+use std::{fmt::Write as _, fs, path::PathBuf, sync::Arc, time::Duration};
+
+use tenure_store::{Guard, Store, Txn};
+use tenure_store_journal::{
+    Hooks, Journal, Settings,
+    driver::{If, JournalRow, Space},
+    table::{MemoryTable, SharedTable},
+};
+use tokio::time::sleep;
+
+use crate::support::{keys, open, put, settings};
+
+const SPACES: [Space; 3] = [Space::Log, Space::Lease, Space::Snapshot];
+
+fn file(format: u8) -> PathBuf {
+    PathBuf::from(format!("{}/tests/formats/{format}.journal", env!("CARGO_MANIFEST_DIR")))
+}
+
+/// Runs of a byte are written once, as `ff*1000`.
+fn written(body: &[u8]) -> String {
+    let runs = body.chunk_by(|one, next| one == next);
+    runs.fold(String::new(), |mut text, run| {
+        match run.len() {
+            1..8 => run.iter().for_each(|byte| write!(text, "{byte:02x} ").expect("a text takes all")),
+            many => write!(text, "{:02x}*{many} ", run[0]).expect("a text takes all"),
+        }
+        text
+    })
+}
+
+fn read(text: &str) -> Vec<u8> {
+    let run = |run: &str| {
+        let (byte, count) = run.split_once('*').unwrap_or((run, "1"));
+        vec![u8::from_str_radix(byte, 16).expect("a byte"); count.parse().expect("a count")]
+    };
+    text.split_whitespace().flat_map(run).collect()
+}
+
+fn recorded(format: u8) -> (SharedTable, (u64, u64)) {
+    let text = fs::read_to_string(file(format)).expect("each format has its journal");
+    let mut lines = text.lines();
+    let numbers = |text: &str| -> Vec<u64> { text.split(' ').map(|n| n.parse().expect("a number")).collect() };
+    let position = numbers(lines.next().expect("a first line"));
+    let table = SharedTable::default();
+    for line in lines {
+        let (place, body) = line.split_once(" | ").expect("a row");
+        let [space, at, tag] = numbers(place)[..] else { panic!("{place}") };
+        assert!(table.rows().put(SPACES[space as usize], JournalRow { at, tag, body: read(body) }, If::Absent));
+    }
+    (table, (position[0], position[1]))
+}
+
+/// A little of everything that a journal can hold.
+async fn lived() -> SharedTable {
+    let table = SharedTable::default();
+    let often = Settings { snapshot_every: 16, ..settings("one") };
+    let one = Journal::open(Arc::new(table.clone()), often).await.expect("a store");
+    for n in 0..40 {
+        put(&one, &format!("k{}", n % 7), &[n]).await;
+        tokio::task::yield_now().await;
+    }
+    let backup: MemoryTable = table.rows().clone();
+    put(&one, "forgotten", b"1").await;
+    *table.rows() = backup;
+    while one.read(vec![]).await.is_err() {
+        sleep(Duration::from_millis(10)).await;
+    }
+    put(&one, "large", &[7; 400 * 1024]).await;
+    let lease = one.grant(Duration::from_secs(60)).await.expect("a lease");
+    let leased = Txn::new().guard(Guard::Absent("node".into())).put_leased("node", *b"1", lease).delete("k3");
+    drop(one.commit(leased).await);
+    let gone = one.grant(Duration::from_millis(1500)).await.expect("a lease");
+    drop(one.revoke(gone).await);
+    table
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_recorded_journal_gives_its_state() {
+    if std::env::var_os("RECORD").is_some() {
+        let table = lived().await;
+        let (next, digest) = open(Arc::new(table.clone()), "reader").await.position();
+        let mut text = format!("{next} {digest}\n");
+        for space in SPACES {
+            for row in table.rows().read(space, 0).rows {
+                writeln!(text, "{} {} {} | {}", space as u8, row.at, row.tag, written(&row.body))
+                    .expect("a text takes all");
+            }
+        }
+        fs::write(file(1), text).expect("the file can be written");
+    }
+    for format in 1..=1 {
+        let (table, position) = recorded(format);
+        let reader = open(Arc::new(table), "reader").await;
+        assert_eq!(reader.position(), position, "format {format}");
+        assert_eq!(keys(&reader, "").await, ["k0", "k1", "k2", "k4", "k5", "k6", "large", "node"]);
+        println!("format {format}: {} entries, digest {:016x}", position.0, position.1);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn whoever_cannot_read_a_newer_format_says_so_and_ends() {
+    let table = SharedTable::default();
+    let (told, mut ended) = tokio::sync::mpsc::unbounded_channel();
+    let hooks = Hooks { unreadable: Arc::new(move |why| drop(told.send(why.to_string()))), ..Hooks::default() };
+    let one = Journal::open(Arc::new(table.clone()), Settings { hooks, ..settings("one") }).await.expect("a store");
+    let last = table.rows().read(Space::Log, 0).rows.pop().expect("an entry");
+    let newer = JournalRow { at: last.at + 1, tag: 9, body: vec![99, 0] };
+    assert!(table.rows().put(Space::Log, newer, If::After(last.tag)));
+
+    let why = ended.recv().await.expect("word of it");
+    assert!(why.contains("format 99") && why.contains("newer release"), "{why}");
+    assert!(one.read(vec![]).await.is_err());
+    let refused = Journal::open(Arc::new(table), settings("two")).await.err().expect("no store");
+    assert!(refused.to_string().contains("newer release"), "{refused}");
+}

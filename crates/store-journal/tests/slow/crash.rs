@@ -1,0 +1,66 @@
+//! PostgreSQL is killed under load, and comes back after longer than any session lives.
+
+use std::time::Duration;
+
+use tenure_store::{Committed, Renewal, Store, Txn};
+use tenure_store_journal::{Journal, Settings};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::{
+    database::connect,
+    support::{keys, settings},
+};
+
+const TTL: Duration = Duration::from_secs(5);
+const AWAY: Duration = Duration::from_secs(7);
+
+async fn open(url: &str, name: &str) -> Journal {
+    // As in the product.
+    let settings = Settings { patience: Duration::from_secs(2), look: Duration::from_millis(200), ..settings(name) };
+    Journal::open(std::sync::Arc::new(connect(url).await), settings).await.expect("a store")
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_outage_of_the_database_ends_no_lease_and_loses_no_commit() {
+    let server = tenure_testbed::server::Postgres::start();
+    // What is acknowledged is written down, whatever the default here.
+    server.sql(&server.url(), "ALTER ROLE ALL SET synchronous_commit = off");
+    let url = server.database();
+    let (one, two) = (open(&url, "one").await, open(&url, "two").await);
+    let lease = one.grant(TTL).await.expect("a lease");
+    let commits = tokio::spawn({
+        let two = two.clone();
+        async move {
+            let (mut done, mut unknown, start) = (0, 0, Instant::now());
+            while start.elapsed() < Duration::from_secs(1) + AWAY + Duration::from_secs(3) {
+                match two.commit(Txn::new().put(format!("n/{done}/{unknown}"), *b"1")).await {
+                    Committed::Done(_) => done += 1,
+                    Committed::Unknown(_) => unknown += 1,
+                    Committed::Unavailable(_) | Committed::Refused(_) => (),
+                }
+                sleep(Duration::from_millis(5)).await;
+            }
+            (done, unknown)
+        }
+    });
+    sleep(Duration::from_secs(1)).await;
+    assert!(matches!(one.keep_alive(lease).await, Ok(Renewal::Alive { .. })));
+    server.kill9();
+    sleep(AWAY).await;
+    server.start_again();
+    let alive = async {
+        loop {
+            match one.keep_alive(lease).await {
+                Ok(renewal) => return renewal,
+                Err(_) => sleep(Duration::from_millis(50)).await,
+            }
+        }
+    };
+    let renewal = timeout(Duration::from_secs(30), alive).await.expect("the database is back");
+    assert!(matches!(renewal, Renewal::Alive { .. }), "{renewal:?}");
+
+    let (done, unknown) = commits.await.expect("commits");
+    let there = keys(&one, "n/").await.len();
+    println!("acknowledged {done}, unknown {unknown}, there {there}; the lease outlived {AWAY:?} without its database");
+    assert!(done > 50 && (done..=done + unknown).contains(&there));
+}

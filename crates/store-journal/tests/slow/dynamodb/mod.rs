@@ -1,0 +1,306 @@
+//! The journal's driver over DynamoDB, as Amazon's own DynamoDB Local has it.
+
+mod relay;
+
+use std::{
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicU32, Ordering},
+    },
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use relay::{Fault, Relay};
+use reqwest::Client;
+use rustls::{ClientConfig, RootCertStore, crypto::ring};
+use serde_json::json;
+use tenure_aws::{DynamoDb, Environment, Hosts, Provider};
+use tenure_store_journal::{
+    driver::{BODY_MAX, Driver, Failed, If, JournalRow, Page, Space},
+    dynamodb::DynamoDbTable,
+};
+use tenure_testbed::dynamodb::DynamoDbLocal;
+
+/// Longer than a real server has: the machine is busy.
+const PATIENCE: Duration = Duration::from_secs(20);
+
+/// One server for all tests of this process.
+fn server() -> String {
+    static SERVER: OnceLock<DynamoDbLocal> = OnceLock::new();
+    SERVER.get_or_init(DynamoDbLocal::start).url()
+}
+
+/// Trusts nobody: it can speak to this machine only.
+fn http() -> Client {
+    let tls = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
+    let tls = tls.with_safe_default_protocol_versions().unwrap();
+    let tls = tls.with_root_certificates(RootCertStore::empty()).with_no_client_auth();
+    Client::builder().no_proxy().tls_backend_preconfigured(tls).build().unwrap()
+}
+
+fn dynamodb(url: &str) -> DynamoDb {
+    let keys = |name: &str| ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"].contains(&name).then(|| "fake".to_owned());
+    let nowhere = "nowhere://".to_owned();
+    let environment = Environment::new(keys, Hosts { container: nowhere.clone(), instance: nowhere });
+    DynamoDb::new(Provider::new(environment, http()), Some("eu-west-1"), Some(url)).unwrap()
+}
+
+fn name() -> String {
+    static TABLES: AtomicU32 = AtomicU32::new(0);
+    format!("tenure{}", TABLES.fetch_add(1, Ordering::Relaxed))
+}
+
+async fn table() -> DynamoDbTable {
+    DynamoDbTable::open(dynamodb(&server()), &name(), PATIENCE).await.unwrap()
+}
+
+fn row(at: u64, tag: u64) -> JournalRow {
+    JournalRow { at, tag, body: format!("{at}/{tag}").into_bytes() }
+}
+
+async fn all(table: &DynamoDbTable, space: Space) -> Vec<JournalRow> {
+    let (mut rows, mut from) = (Vec::new(), 0);
+    loop {
+        let page = table.read(space, from).await.unwrap();
+        rows.extend(page.rows);
+        if !page.more {
+            return rows;
+        }
+        from = rows.last().unwrap().at + 1;
+    }
+}
+
+#[tokio::test]
+async fn a_row_is_read_as_it_was_written_whatever_its_numbers_and_its_body() {
+    let table = table().await;
+    let large = (0..BODY_MAX).map(|n| ((n * 31) >> 3) as u8).collect();
+    let rows = [
+        JournalRow { at: 0, tag: 0, body: Vec::new() },
+        JournalRow { at: 9, tag: 10_000_000_000_000_000_000, body: vec![0, 255, 10] },
+        JournalRow { at: u64::MAX, tag: u64::MAX, body: large },
+    ];
+    for row in &rows {
+        assert_eq!(table.put(Space::Snapshot, row.clone(), If::Absent).await, Ok(true));
+    }
+    assert_eq!(all(&table, Space::Snapshot).await, rows);
+    assert_eq!(table.read(Space::Snapshot, 10).await, Ok(Page { rows: rows[2..].to_vec(), more: false }));
+    assert_eq!(table.read(Space::Log, 0).await, Ok(Page::default()), "spaces are numbered apart");
+}
+
+#[tokio::test]
+async fn many_large_rows_come_in_pages_in_the_order_of_their_numbers() {
+    let table = table().await;
+    for at in [3, 1, 0, 4, 2] {
+        let row = JournalRow { at, tag: at, body: vec![at as u8; BODY_MAX] };
+        assert_eq!(table.put(Space::Log, row, If::Absent).await, Ok(true));
+    }
+    let first = table.read(Space::Log, 0).await.unwrap();
+    assert!(first.more && first.rows.len() < 5);
+    let numbers: Vec<u64> = all(&table, Space::Log).await.iter().map(|row| row.at).collect();
+    assert_eq!(numbers, [0, 1, 2, 3, 4]);
+}
+
+#[tokio::test]
+async fn absent_puts_a_row_only_where_there_is_none() {
+    let table = table().await;
+    assert_eq!(table.put(Space::Log, row(0, 1), If::Absent).await, Ok(true));
+    assert_eq!(table.put(Space::Log, row(0, 2), If::Absent).await, Ok(false));
+    assert_eq!(all(&table, Space::Log).await, [row(0, 1)]);
+}
+
+#[tokio::test]
+async fn after_puts_a_row_only_behind_the_one_that_its_writer_knows() {
+    let table = table().await;
+    assert_eq!(table.put(Space::Log, row(0, 1), If::After(0)).await, Ok(false), "nothing is before the first");
+    assert_eq!(table.put(Space::Log, row(1, 2), If::After(1)).await, Ok(false), "the one before is not there");
+    assert_eq!(table.put(Space::Log, row(0, 1), If::Absent).await, Ok(true));
+    assert_eq!(table.put(Space::Log, row(1, 2), If::After(9)).await, Ok(false), "the one before is another's");
+    assert_eq!(table.put(Space::Log, row(1, 2), If::After(1)).await, Ok(true));
+    assert_eq!(table.put(Space::Log, row(1, 3), If::After(1)).await, Ok(false), "somebody was quicker");
+    let largest = JournalRow { at: 2, tag: 4, body: vec![7; BODY_MAX] };
+    assert_eq!(table.put(Space::Log, largest.clone(), If::After(2)).await, Ok(true));
+    assert_eq!(all(&table, Space::Log).await, [row(0, 1), row(1, 2), largest]);
+}
+
+#[tokio::test]
+async fn tagged_replaces_a_row_only_while_it_has_that_tag() {
+    let table = table().await;
+    assert_eq!(table.put(Space::Lease, row(7, 2), If::Tagged(1)).await, Ok(false), "there is none");
+    assert_eq!(table.put(Space::Lease, row(7, 1), If::Absent).await, Ok(true));
+    assert_eq!(table.put(Space::Lease, row(7, 2), If::Tagged(1)).await, Ok(true));
+    assert_eq!(table.put(Space::Lease, row(7, 3), If::Tagged(1)).await, Ok(false));
+    assert_eq!(all(&table, Space::Lease).await, [row(7, 2)]);
+}
+
+#[tokio::test]
+async fn remove_takes_a_row_only_while_it_has_that_tag() {
+    let table = table().await;
+    assert_eq!(table.put(Space::Lease, row(7, 1), If::Absent).await, Ok(true));
+    assert_eq!(table.remove(Space::Lease, 7, 2).await, Ok(false));
+    assert_eq!(table.remove(Space::Lease, 7, 1).await, Ok(true));
+    assert_eq!(table.remove(Space::Lease, 7, 1).await, Ok(false), "it is gone");
+    assert_eq!(all(&table, Space::Lease).await, []);
+}
+
+#[tokio::test]
+async fn trim_takes_all_rows_below_a_number_and_no_other_space_s() {
+    let table = table().await;
+    for at in 0..60 {
+        assert_eq!(table.put(Space::Log, row(at, 1), If::Absent).await, Ok(true));
+    }
+    assert_eq!(table.put(Space::Lease, row(3, 1), If::Absent).await, Ok(true));
+    for _ in 0..2 {
+        assert_eq!(table.trim(Space::Log, 58).await, Ok(()));
+        assert_eq!(all(&table, Space::Log).await, [row(58, 1), row(59, 1)]);
+    }
+    assert_eq!(all(&table, Space::Lease).await, [row(3, 1)]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn of_many_who_write_the_same_number_one_is_told_that_it_did() {
+    let table = table().await;
+    assert_eq!(table.put(Space::Log, row(0, 100), If::Absent).await, Ok(true));
+    let mut last = 100;
+    for at in 1..20 {
+        let race = join_all((0..8).map(|tag| table.put(Space::Log, row(at, tag), If::After(last)))).await;
+        let winners: Vec<u64> = (0..8).zip(&race).filter(|(_, won)| **won == Ok(true)).map(|(tag, _)| tag).collect();
+        assert_eq!((winners.len(), race.iter().all(Result::is_ok)), (1, true), "{race:?}");
+        last = winners[0];
+        assert_eq!(table.read(Space::Log, at).await.unwrap().rows, [row(at, last)]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lease_is_either_renewed_or_removed() {
+    let table = table().await;
+    for at in 0..20 {
+        assert_eq!(table.put(Space::Lease, row(at, 1), If::Absent).await, Ok(true));
+        let (renewal, removal) =
+            tokio::join!(table.put(Space::Lease, row(at, 2), If::Tagged(1)), table.remove(Space::Lease, at, 1));
+        assert_ne!(renewal, removal);
+        assert_eq!(table.read(Space::Lease, at).await.unwrap().rows.len(), usize::from(renewal == Ok(true)));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn servers_that_are_started_at_once_open_one_table() {
+    let (name, url) = (name(), server());
+    let tables = join_all((0..4).map(|_| DynamoDbTable::open(dynamodb(&url), &name, PATIENCE))).await;
+    let tables: Vec<DynamoDbTable> = tables.into_iter().map(Result::unwrap).collect();
+    assert_eq!(tables[0].put(Space::Log, row(0, 1), If::Absent).await, Ok(true));
+    assert_eq!(all(&tables[3], Space::Log).await, [row(0, 1)]);
+}
+
+#[tokio::test]
+async fn a_table_of_somebody_else_is_refused() {
+    let (name, dynamodb) = (name(), dynamodb(&server()));
+    let theirs = json!({
+        "TableName": name, "BillingMode": "PAY_PER_REQUEST",
+        "AttributeDefinitions": [{ "AttributeName": "id", "AttributeType": "S" }],
+        "KeySchema": [{ "AttributeName": "id", "KeyType": "HASH" }],
+    });
+    dynamodb.call("CreateTable", &theirs, PATIENCE).await.unwrap();
+    let error = DynamoDbTable::open(dynamodb, &name, PATIENCE).await.unwrap_err();
+    assert!(error.to_string().contains(&format!("the DynamoDB table {name} in eu-west-1 is not Tenure's")), "{error}");
+}
+
+#[tokio::test]
+async fn who_may_not_make_the_table_is_told_what_somebody_else_has_to_run() {
+    let relay = Relay::start(&server()).await;
+    let denied = json!({ "__type": "x#AccessDeniedException", "message": "User u is not authorized" });
+    relay.next("CreateTable", Fault::Refuse(denied));
+    let error = DynamoDbTable::open(dynamodb(&relay.url), &name(), PATIENCE).await.unwrap_err();
+    assert!(
+        error.to_string().contains("could not be made (AccessDeniedException: User u is not authorized)"),
+        "{error}"
+    );
+    assert!(
+        error.to_string().contains("\naws dynamodb create-table --region eu-west-1 --table-name tenure"),
+        "{error}"
+    );
+}
+
+#[tokio::test]
+async fn a_conflict_with_another_transaction_is_no_answer_and_is_tried_again() {
+    let relay = Relay::start(&server()).await;
+    let table = DynamoDbTable::open(dynamodb(&relay.url), &name(), PATIENCE).await.unwrap();
+    assert_eq!(table.put(Space::Log, row(0, 1), If::Absent).await, Ok(true));
+    let cancelled = json!({
+        "__type": "x#TransactionCanceledException", "message": "Transaction cancelled",
+        "CancellationReasons": [{ "Code": "None" }, { "Code": "TransactionConflict" }],
+    });
+    let under_way = json!({ "__type": "x#TransactionInProgressException", "message": "in progress" });
+    relay.next("TransactWriteItems", Fault::Refuse(cancelled));
+    relay.next("TransactWriteItems", Fault::Refuse(under_way));
+    assert_eq!(table.put(Space::Log, row(1, 2), If::After(1)).await, Ok(true));
+    assert_eq!(relay.waiting(), 0);
+
+    let throttled = json!({ "__type": "x#ThrottlingException", "message": "slower" });
+    relay.next("PutItem", Fault::Refuse(throttled));
+    assert_eq!(table.put(Space::Log, row(1, 2), If::Absent).await, Ok(false));
+    assert_eq!(relay.waiting(), 0);
+}
+
+#[tokio::test]
+async fn a_write_that_is_refused_surely_did_nothing() {
+    let relay = Relay::start(&server()).await;
+    let table = DynamoDbTable::open(dynamodb(&relay.url), &name(), PATIENCE).await.unwrap();
+    relay.next("PutItem", Fault::Refuse(json!({ "__type": "x#AccessDeniedException", "message": "not you" })));
+    let refused = table.put(Space::Log, row(0, 1), If::Absent).await;
+    assert!(matches!(&refused, Err(Failed::NotSent(why)) if why.contains("not you")), "{refused:?}");
+}
+
+#[tokio::test]
+async fn a_write_whose_answer_is_lost_is_in_doubt_and_is_not_repeated() {
+    let relay = Relay::start(&server()).await;
+    let table = DynamoDbTable::open(dynamodb(&relay.url), &name(), PATIENCE).await.unwrap();
+    relay.next("PutItem", Fault::LoseAnswer);
+    let lost = table.put(Space::Log, row(0, 1), If::Absent).await;
+    assert!(matches!(lost, Err(Failed::NoAnswer(_))), "{lost:?}");
+    assert_eq!(all(&table, Space::Log).await, [row(0, 1)]);
+}
+
+#[tokio::test]
+async fn trim_goes_on_with_what_dynamodb_has_left_over() {
+    let relay = Relay::start(&server()).await;
+    let table = DynamoDbTable::open(dynamodb(&relay.url), &name(), PATIENCE).await.unwrap();
+    for at in 0..30 {
+        assert_eq!(table.put(Space::Snapshot, row(at, 1), If::Absent).await, Ok(true));
+    }
+    for processed in [10, 0, 14] {
+        relay.next("BatchWriteItem", Fault::Process(processed));
+    }
+    assert_eq!(table.trim(Space::Snapshot, 30).await, Ok(()));
+    assert_eq!((all(&table, Space::Snapshot).await, relay.waiting()), (Vec::new(), 0));
+}
+
+#[tokio::test]
+async fn a_trim_of_the_log_that_breaks_off_leaves_no_gap() {
+    let relay = Relay::start(&server()).await;
+    let table = DynamoDbTable::open(dynamodb(&relay.url), &name(), PATIENCE).await.unwrap();
+    for at in 0..30 {
+        assert_eq!(table.put(Space::Log, row(at, 1), If::Absent).await, Ok(true));
+    }
+    relay.next("DeleteItem", Fault::LoseAnswer);
+    assert!(table.trim(Space::Log, 20).await.is_err());
+    assert_eq!(all(&table, Space::Log).await, (1..30).map(|at| row(at, 1)).collect::<Vec<_>>());
+    assert_eq!(table.trim(Space::Log, 20).await, Ok(()));
+    assert_eq!(all(&table, Space::Log).await, (20..30).map(|at| row(at, 1)).collect::<Vec<_>>());
+}
+
+/// The store's contract, each server with a client of its own.
+mod contract {
+    use std::sync::Arc;
+
+    use super::{DynamoDbTable, PATIENCE, dynamodb, name, server};
+    use crate::support::Pair;
+
+    async fn pair() -> Pair {
+        let (url, name) = (server(), name());
+        let table = async || Arc::new(DynamoDbTable::open(dynamodb(&url), &name, PATIENCE).await.unwrap());
+        Pair::over(table().await, table().await).await
+    }
+
+    tenure_store::contract! { #[tokio::test(flavor = "multi_thread", worker_threads = 2)] pair().await }
+}

@@ -1,0 +1,89 @@
+//! Stands between the driver and DynamoDB Local, which is never busy, and does what only the large one does.
+
+use std::sync::{Arc, Mutex};
+
+use axum::{
+    Router,
+    body::{Body, to_bytes},
+    extract::Request,
+    http::{StatusCode, header::CONTENT_LENGTH},
+    response::{IntoResponse, Response},
+};
+use serde_json::{Value, json};
+
+/// What happens to a call.
+pub(crate) enum Fault {
+    /// It is refused with that body, and nothing is done.
+    Refuse(Value),
+    /// It is done, and the connection breaks off before the answer.
+    LoseAnswer,
+    /// Only so many of a batch's requests are done.
+    Process(usize),
+}
+
+/// A server before the real one.
+pub(crate) struct Relay {
+    pub(crate) url: String,
+    faults: Arc<Mutex<Vec<(&'static str, Fault)>>>,
+}
+
+impl Relay {
+    pub(crate) async fn start(server: &str) -> Relay {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let faults: Arc<Mutex<Vec<(&'static str, Fault)>>> = Arc::default();
+        let (waiting, server, http) = (Arc::clone(&faults), server.to_owned(), super::http());
+        let app = Router::new().fallback(async move |request: Request| {
+            let target = request.headers()["x-amz-target"].to_str().unwrap().to_owned();
+            let fault = {
+                let mut waiting = waiting.lock().unwrap();
+                let next = waiting.iter().position(|(operation, _)| target.ends_with(&format!(".{operation}")));
+                next.map(|next| waiting.remove(next).1)
+            };
+            relay(request, fault, &server, &http).await
+        });
+        tokio::spawn(async move { axum::serve(listener, app).await });
+        Relay { url, faults }
+    }
+
+    /// The next call of that operation, after those that were said before, has this fault.
+    pub(crate) fn next(&self, operation: &'static str, fault: Fault) {
+        self.faults.lock().unwrap().push((operation, fault));
+    }
+
+    /// How many faults have not happened yet.
+    pub(crate) fn waiting(&self) -> usize {
+        self.faults.lock().unwrap().len()
+    }
+}
+
+async fn relay(request: Request, fault: Option<Fault>, server: &str, http: &reqwest::Client) -> Response {
+    let (mut parts, body) = request.into_parts();
+    // The body may become another one.
+    parts.headers.remove(CONTENT_LENGTH);
+    let mut body: Value = serde_json::from_slice(&to_bytes(body, 1 << 24).await.unwrap()).unwrap();
+    let mut left = json!({});
+    if let Some(Fault::Process(count)) = &fault {
+        for (table, requests) in body["RequestItems"].as_object_mut().unwrap() {
+            let requests = requests.as_array_mut().unwrap();
+            left[table] = Value::Array(requests.split_off((*count).min(requests.len())));
+        }
+        if *count == 0 {
+            return axum::Json(json!({ "UnprocessedItems": left })).into_response();
+        }
+    }
+    if let Some(Fault::Refuse(why)) = fault {
+        return (StatusCode::BAD_REQUEST, axum::Json(why)).into_response();
+    }
+    let call = http.post(server).headers(parts.headers).json(&body).send().await.unwrap();
+    let (status, mut answer) = (call.status(), call.json::<Value>().await.unwrap());
+    match fault {
+        Some(Fault::LoseAnswer) => {
+            let broken = std::io::Error::other("the answer is lost");
+            return Body::from_stream(futures_util::stream::iter([Err::<String, _>(broken)])).into_response();
+        }
+        Some(Fault::Process(_)) => answer["UnprocessedItems"] = left,
+        Some(Fault::Refuse(_)) | None => {}
+    }
+    (status, axum::Json(answer)).into_response()
+}

@@ -1,0 +1,87 @@
+//! A failover of PostgreSQL to a replica that lacks acknowledged commits.
+
+use std::{sync::Arc, time::Duration};
+
+use tenure_store::{Committed, Renewal, Store, Txn};
+use tenure_store_journal::{
+    Journal,
+    driver::{Driver as _, If, JournalRow, Space},
+    postgres::{Postgres as Table, TABLE},
+};
+use tenure_testbed::server::Postgres;
+use tokio::time::{Instant, sleep};
+
+use crate::{
+    database::login,
+    support::{keys, put, settings},
+};
+
+async fn open(urls: &[String], name: &str) -> Journal {
+    let driver = Table::open(login(urls), TABLE).await.expect("a database");
+    Journal::open(Arc::new(driver), settings(name)).await.expect("a store")
+}
+
+/// Takes the primary away while its replica lags, and checks what follows.
+async fn failover(take_away: impl FnOnce(&Postgres)) {
+    let primary = Postgres::start();
+    let standby = primary.standby();
+    let urls = [primary.url(), standby.url()];
+    let (one, two) = (open(&urls, "one").await, open(&urls, "two").await);
+    put(&one, "kept", b"1").await;
+    standby.catch_up_with(&primary);
+    standby.stop_following();
+    let lease = one.grant(Duration::from_secs(60)).await.expect("a lease");
+    let last = one.commit(Txn::new().put("lost", *b"1")).await;
+    let Committed::Done(last) = last else { panic!("{last}") };
+    assert_eq!(keys(&two, "").await, ["kept", "lost"]);
+
+    take_away(&primary);
+    standby.promote();
+    let start = Instant::now();
+    let first = loop {
+        match two.commit(Txn::new().put("new", *b"1")).await {
+            Committed::Done(at) => break at,
+            Committed::Refused(guard) => panic!("without a guard it cannot fail: {guard}"),
+            Committed::Unavailable(_) | Committed::Unknown(_) => sleep(Duration::from_millis(20)).await,
+        }
+        assert!(start.elapsed() < Duration::from_secs(60), "nobody goes on");
+    };
+    println!(
+        "after the failover nobody was served for {:?}, then from {first} on; the last before it was {last}",
+        start.elapsed()
+    );
+    assert!(first > last);
+    assert_eq!(keys(&one, "").await, ["kept", "new"]);
+    assert_eq!(one.keep_alive(lease).await, Ok(Renewal::Gone));
+    assert_eq!(one.position(), two.position());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_a_replica_lacks_is_forgotten_by_all_and_nothing_is_given_out_twice() {
+    failover(Postgres::kill9).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_primary_that_hangs_is_left_for_the_one_that_takes_writes() {
+    failover(Postgres::freeze).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_server_that_takes_no_writes_any_more_is_left_for_the_one_that_does() {
+    let (one, other) = (Postgres::start(), Postgres::start());
+    let row = |at| JournalRow { at, tag: at, body: vec![1] };
+    let at_other = Table::open(login(&[other.url()]), TABLE).await.expect("a database");
+    let table = Table::open(login(&[one.url(), other.url()]), TABLE).await.expect("a database");
+    assert_eq!(table.put(Space::Lease, row(1), If::Absent).await, Ok(true));
+    // The connection stays, and so do the answers to reads.
+    one.sql(&one.url(), "ALTER SYSTEM SET default_transaction_read_only = on");
+    one.sql(&one.url(), "SELECT pg_reload_conf()");
+    let start = Instant::now();
+    let mut at = 1;
+    while at_other.read(Space::Lease, 0).await.expect("rows").rows.is_empty() {
+        assert!(start.elapsed() < Duration::from_secs(20), "it does not look for another server");
+        at += 1;
+        drop(table.put(Space::Lease, row(at), If::Absent).await);
+        sleep(Duration::from_millis(20)).await;
+    }
+}

@@ -1,0 +1,8 @@
+//! Flows that follow a list in the user's own database, file or web service.
+
+mod dynamodb;
+mod fleet;
+#[cfg(feature = "mongodb")]
+mod mongodb;
+mod secrets;
+mod sources;

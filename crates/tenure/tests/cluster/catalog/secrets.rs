@@ -1,0 +1,95 @@
+//! A secret reaches its upstream and nobody else, also when the cluster's own secret changes.
+
+use rustix::process::Signal;
+use serde_json::json;
+use tenure_fleet::feeds::FeedPlan;
+use tokio::{
+    io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
+    net::TcpListener,
+    time::timeout,
+};
+
+use crate::support::{
+    cluster::{Bed, PATIENCE, until},
+    person::{MARKER, assert_sealed, becomes, customers, run_from_a_file, says, shows, tenure, write},
+};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rows_values_arrive_encoded_whole_and_an_upstream_that_repeats_them_shows_nothing() {
+    let bed = &mut Bed::with_roles(&["server", "worker"], &FeedPlan::new(1)).await;
+    let upstream = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("ws://{}/v1?v=2#top", upstream.local_addr().unwrap());
+    let row = json!([{ "feed_id": 1, "url": url, "feed": "a&b=%41 ü", "api_key": format!("{MARKER}/+") }]);
+    let mut catalog = customers(bed, json!({ "file": { "path": write(bed, "rows.json", row) } }));
+    catalog["flow"]["params"]["url"] = json!("${url}");
+    catalog["flow"]["params"]["own"] = json!("x=%41&y= ");
+    catalog["flow"]["source"] = json!({ "websocket": { "url": "{url}?{own}&feed={feed}&key={key}" } });
+    catalog["flow"]["sink"]["postgres"]["url"] = json!({ "value": bed.url });
+    write(bed, "customers.json", catalog);
+    says(bed, "apply -f customers.json", 0, "1 flow");
+
+    let mut stream = BufReader::new(timeout(PATIENCE, upstream.accept()).await.unwrap().unwrap().0);
+    let mut asked = String::new();
+    stream.read_line(&mut asked).await.unwrap();
+    assert_eq!(asked, format!("GET /v1?v=2&x=%41&y=%20&feed=a%26b%3D%2541%20%C3%BC&key={MARKER}%2F%2B HTTP/1.1\r\n"));
+    let refusal = format!("HTTP/1.1 403 {MARKER}/+\r\ncontent-length: {}\r\n\r\n{asked}", asked.len());
+    stream.write_all(refusal.as_bytes()).await.unwrap();
+    let api = bed.api();
+    until("the refusal is told", PATIENCE, || async { api.flow("c.1").await.unwrap()["last_error"].is_object() }).await;
+    says(bed, "flow why c.1", 0, "403");
+    says(bed, "cluster status", 0, "their keys lie in the store in clear");
+    assert_sealed(bed);
+
+    let mut shown = becomes(bed, "/v1/flows/c.1", json!({ "id": "c.1" })).await["spec"].take();
+    assert_eq!([&shown["params"]["key"], &shown["sink"]["postgres"]["url"]], [&json!({ "sealed": "***" }); 2]);
+    shown["id"] = json!("mine");
+    assert_eq!(api.put(&shown).await.unwrap_err().status(), Some(422));
+}
+
+/// Every node starts anew with these secrets, so that it has to open the keys again.
+async fn restart_with(bed: &mut Bed, secrets: &str) {
+    for node in bed.fleet.awake() {
+        bed.end(node, Signal::KILL).await;
+    }
+    write(bed, "secret", secrets);
+    for node in bed.fleet.all() {
+        bed.start(node).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_cluster_secret_and_a_new_key_restart_nothing_and_shut_the_old_secret_out() {
+    const ROWS: usize = 70;
+    let [old, new] = ["o", "n"].map(|letter| letter.repeat(32));
+    let bed = &mut Bed::with_roles(&[], &FeedPlan::new(ROWS + 1)).await;
+    let (node, file) = (bed.plan("all"), write(bed, "secret", &old));
+    bed.fleet.plan_mut(node).extra.extend(["--secret-file".to_owned(), file]);
+    bed.start(node).await;
+    run_from_a_file(bed, ROWS).await;
+    let mut own = bed.document(ROWS);
+    own["params"]["key"] = json!({ "value": MARKER });
+    own["sink"]["postgres"]["table"] = json!("own");
+    write(bed, "own.json", own);
+    says(bed, "apply -f own.json", 0, "1 created");
+    assert!(!tenure(bed, "cluster status").1.contains("in clear"));
+    bed.even().await;
+
+    let since = bed.server.now();
+    for (secrets, told) in [(format!("{new} {old}"), "are wrapped"), (new.clone(), "has changed: 1")] {
+        write(bed, "secret", secrets);
+        until(told, PATIENCE, || async { bed.fleet.plan_of(node).last_words(1000).contains(told) }).await;
+    }
+    says(bed, "cluster rekey", 0, "71 records");
+    says(bed, "apply --dry-run -f own.json", 0, "1 unchanged");
+    says(bed, "catalog read customers", 0, "70 rows, 70 flows\n");
+    assert_eq!(bed.left_since(since).len(), 0);
+    restart_with(bed, &new).await;
+    bed.even().await;
+
+    restart_with(bed, &old).await;
+    becomes(bed, "/v1/flows/c.1", json!({ "condition": "needs_you" })).await;
+    says(bed, "cluster rekey", 4, "no TENURE_SECRET of this node opens");
+    says(bed, "cluster rekey --force", 0, "0 records");
+    shows(bed, json!({ "running": ROWS })).await;
+    assert_sealed(bed);
+}

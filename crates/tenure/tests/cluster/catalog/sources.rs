@@ -1,0 +1,167 @@
+//! The same rows from each source, and what each says when it has no whole list.
+
+use std::sync::Arc;
+
+use rustls::{ServerConfig, crypto::ring, pki_types::PrivateKeyDer};
+use serde_json::{Value, json};
+use tenure_connect::{http::HttpClient, reach::Reach};
+use tenure_fleet::feeds::FeedPlan;
+use tokio::{
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
+    net::TcpListener,
+};
+use tokio_rustls::TlsAcceptor;
+
+use crate::support::{
+    cluster::Bed,
+    person::{
+        MARKER, assert_same_rows, assert_sealed, assert_unreadable, becomes, customers, rows, run_from_a_file, says,
+        shows, write,
+    },
+};
+
+const ROWS: usize = 5;
+
+/// A web service that gives that answer once, to a caller with the token. Gives its port.
+async fn serve(answer: String, tls: Option<TlsAcceptor>) -> u16 {
+    async fn talk(mut stream: impl AsyncRead + AsyncWrite + Unpin, answer: &str) -> std::io::Result<()> {
+        let mut head = String::new();
+        while !head.ends_with("\r\n\r\n") {
+            head.push(stream.read_u8().await?.into());
+        }
+        let is_right = head.starts_with("GET /feeds?all HTTP/1.1") && head.contains(&format!("Bearer {MARKER}"));
+        stream.write_all(if is_right { answer } else { "HTTP/1.1 401 No\r\n\r\n" }.as_bytes()).await?;
+        stream.shutdown().await
+    }
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = listener.local_addr().unwrap().port();
+    tokio::spawn(async move {
+        let (stream, _) = listener.accept().await?;
+        match tls {
+            Some(tls) => talk(tls.accept(stream).await?, &answer).await,
+            None => talk(stream, &answer).await,
+        }
+    });
+    port
+}
+
+fn ok(headers: &str, body: impl ToString) -> String {
+    let body = body.to_string();
+    format!("HTTP/1.1 200 OK\r\n{headers}content-length: {}\r\n\r\n{body}", body.len())
+}
+
+async fn http(answer: String, tls: Option<TlsAcceptor>) -> Value {
+    let scheme = if tls.is_some() { "https" } else { "http" };
+    let url = format!("{scheme}://127.0.0.1:{}/feeds?all", serve(answer, tls).await);
+    json!({ "http": { "url": url, "bearer": { "value": MARKER } } })
+}
+
+fn lines(bed: &Bed, line: impl Fn(&Value) -> String) -> String {
+    rows(bed, ROWS).iter().map(|row| line(row) + "\n").collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn files_commands_and_queries_give_the_same_rows_or_none() {
+    let bed = &mut Bed::with_roles(&[], &FeedPlan::new(ROWS)).await;
+    let ndjson = write(bed, "rows.ndjson", lines(bed, Value::to_string));
+    let commands =
+        format!("[exec.all]\ncommand = ['cat', '{ndjson}']\n[exec.half]\ncommand = ['cat', '{ndjson}', 'none']");
+    let (node, config) = (bed.plan("all"), write(bed, "node.toml", commands));
+    bed.fleet.plan_mut(node).extra.extend(["--config".to_owned(), config]);
+    bed.start(node).await;
+    run_from_a_file(bed, ROWS).await;
+
+    let table = lines(bed, |row| format!("{};{};{};{}", row["feed_id"], row["feed"], row["host"], row["api_key"]));
+    let csv = write(bed, "rows.CSV", format!("Feed_ID;Feed;Host;API_Key\n{table}"));
+    for path in [ndjson, csv, write(bed, "rows.yaml", lines(bed, |row| format!("- {row}")))] {
+        assert_same_rows(bed, json!({ "file": { "path": path } }));
+    }
+    assert_unreadable(bed, json!({ "file": { "path": "none.csv" } }), "none.csv: No such file");
+    assert_same_rows(bed, json!({ "exec": { "name": "all" } }));
+    assert_unreadable(bed, json!({ "exec": { "name": "half" } }), "exit status: 1");
+    assert_unreadable(bed, json!({ "exec": { "name": "other" } }), "add [exec.other]");
+
+    let columns = "feed_id numeric, feed text, host inet, api_key text, r int";
+    let table =
+        format!("CREATE TABLE feeds AS SELECT * FROM json_to_recordset('{}') AS r ({columns})", json!(rows(bed, ROWS)));
+    bed.database().await.batch_execute(&table).await.unwrap();
+    let query = |query: &str| json!({ "postgres": { "url": { "env": "PG_URL" }, "query": query } });
+    assert_same_rows(bed, query("select * from feeds -- all"));
+    assert_same_rows(bed, query("table feeds;\n"));
+    assert_unreadable(bed, query("select * from feeds for update"), "read-only transaction");
+    assert_unreadable(bed, query("select *, 1 / (feed_id - 4) from feeds"), "division by zero");
+    assert_sealed(bed);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_web_service_gives_the_same_rows_or_none() {
+    let bed = &mut Bed::new(1, 0, &FeedPlan::new(ROWS)).await;
+    run_from_a_file(bed, ROWS).await;
+    let (all, ndjson) = (json!(rows(bed, ROWS)), "content-type: application/x-ndjson\r\n");
+    let from = http(ok(ndjson, lines(bed, Value::to_string)), None).await;
+    assert_same_rows(bed, from);
+    for (answer, why) in [
+        ("HTTP/1.1 503 No\r\ncontent-length: 2\r\n\r\n[]".to_owned(), "answers 503"),
+        ("HTTP/1.1 302 No\r\nlocation: /\r\n\r\n".to_owned(), "redirects are not followed"),
+        ("HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\n[]".to_owned(), "broke off"),
+        (format!("HTTP/1.1 200 OK\r\n{ndjson}\r\n{{}}\n"), "without Content-Length"),
+        (ok("link: </2>; rel=\"next\"\r\n", &all), "one page of several"),
+        (ok("", "<html>"), "not JSON"),
+    ] {
+        assert_unreadable(bed, http(answer, None).await, why);
+    }
+
+    let own = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+    let key = PrivateKeyDer::Pkcs8(own.signing_key.serialize_der().into());
+    let config =
+        ServerConfig::builder_with_provider(ring::default_provider().into()).with_safe_default_protocol_versions();
+    let config = config.unwrap().with_no_client_auth().with_single_cert(vec![own.cert.der().clone()], key).unwrap();
+    let tls = Some(TlsAcceptor::from(Arc::new(config)));
+    assert_unreadable(bed, http(ok("", &all), tls.clone()).await, "TLS with 127.0.0.1");
+    let wrapped: Vec<Value> = rows(bed, ROWS).iter().map(|row| json!({ "doc": row })).collect();
+    let mut from = http(ok("", json!({ "rows": wrapped })), tls).await;
+    for (key, value) in [("items", "/rows"), ("item", "/doc"), ("tls_ca", &write(bed, "ca.pem", own.cert.pem()))] {
+        from["http"][key] = json!(value);
+    }
+    assert_same_rows(bed, from);
+}
+
+#[tokio::test]
+async fn an_address_out_of_reach_sees_no_connection() {
+    let url = format!("http://localhost:{}/", serve(String::new(), None).await);
+    let call = async |network: &str| {
+        let request = axum::http::Request::get(&url).body(Default::default()).unwrap();
+        let client = HttpClient::new(Reach::PublicAnd(vec![network.parse().unwrap()]));
+        client.send(request, None).await.map(|answer| answer.status().as_u16())
+    };
+    assert!(call("127.0.0.2/32").await.unwrap_err().contains("outside of the networks"));
+    assert_eq!(call("127.0.0.1/32").await, Ok(401), "its one answer was still to be had");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_catalog_is_checked_read_removed_and_adopts_its_flows_again() {
+    let bed = &mut Bed::new(1, 0, &FeedPlan::new(ROWS + 1)).await;
+    run_from_a_file(bed, ROWS).await;
+    says(bed, "apply -f customers.json", 0, "customers unchanged");
+    write(bed, "rows.json", "[");
+    says(bed, "catalog read customers", 1, "not JSON");
+    let path = write(bed, "rows.json", json!(rows(bed, ROWS + 1)));
+    shows(bed, json!({ "running": ROWS + 1, "error": null })).await;
+    let mut catalog = customers(bed, json!({ "file": { "path": path } }));
+    write(bed, "other.json", catalog.to_string().replace("c.${", "d.${"));
+    says(bed, "apply -f other.json", 1, "cannot be changed");
+    write(bed, "other.json", catalog.to_string().replacen('{', r#"{"where": {"enabeld": true},"#, 1));
+    says(bed, "catalog check other.json", 1, "no row has the column enabeld");
+
+    says(bed, "catalog rm customers", 0, "its flows go on");
+    let token = becomes(bed, "/v1/flows/c.1", json!({ "catalog": null, "state": "running" })).await["token"].clone();
+    says(bed, "catalog check customers.json", 1, "`adopt: true` takes it over");
+    says(bed, "catalog show customers", 3, "no catalog");
+    catalog["adopt"] = json!(true);
+    write(bed, "customers.json", catalog);
+    says(bed, "apply -f customers.json", 0, "created");
+    becomes(bed, "/v1/flows/c.1", json!({ "catalog": "customers", "token": token })).await;
+    says(bed, "catalog rm customers --with-flows", 0, "being removed");
+    becomes(bed, "/v1/flows", json!({ "flows": [] })).await;
+    becomes(bed, "/v1/catalogs", json!({ "catalogs": [] })).await;
+}

@@ -1,0 +1,152 @@
+//! Servers without a disk or a name of their own: as many as expected found one cluster, and each may be replaced by
+//! a new one at any time, while feeds are read.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use rustix::process::Signal;
+use tenure_fleet::feeds::FeedPlan;
+use tokio::time::{Instant, sleep};
+
+use crate::support::cluster::{Bed, PATIENCE, figure};
+
+/// What a container is started with, each alike.
+const ALIKE: &[&str] = &["--bootstrap-expect", "3", "--ephemeral"];
+/// Flows that run from the start; and how many more are applied after every step, to see writes.
+const FEEDS: usize = 200;
+const MORE: usize = 10;
+
+/// Nodes that are not started yet, all told the same: where each of them is, and who is there already.
+fn plan(bed: &mut Bed, count: usize) -> Vec<usize> {
+    let mut known = bed.fleet.awake();
+    let new: Vec<usize> = (0..count).map(|_| bed.plan("all")).collect();
+    known.extend(&new);
+    let peers: Vec<_> = known.iter().map(|node| bed.fleet.plan_of(*node).peer).collect();
+    for node in &new {
+        bed.fleet.plan_mut(*node).join = peers.clone();
+    }
+    new
+}
+
+/// Waits until exactly those that live vote.
+async fn living_voters(bed: &mut Bed) {
+    let start = Instant::now();
+    loop {
+        let alive: BTreeSet<String> = bed.fleet.awake().iter().map(|node| bed.fleet.name(*node).to_owned()).collect();
+        let cluster = bed.fleet.cluster().await;
+        let voters: BTreeSet<String> = cluster.iter().flat_map(|cluster| cluster.voters()).cloned().collect();
+        if voters == alive {
+            return;
+        }
+        bed.fleet.check().expect("the nodes live");
+        assert!(start.elapsed() < PATIENCE, "{voters:?} vote, and {alive:?} live");
+        sleep(Duration::from_millis(100)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn servers_started_alike_found_one_cluster_and_each_is_replaced_under_load() {
+    let mut bed = Bed::with_arguments(&[], ALIKE, &FeedPlan::new(FEEDS + 6 * MORE)).await;
+    let founders = plan(&mut bed, 3);
+    for node in &founders[..2] {
+        bed.fleet.start(*node).expect("the process starts");
+    }
+    // Two of three are no cluster, however long they wait.
+    sleep(Duration::from_secs(3)).await;
+    for node in &founders[..2] {
+        assert!(!bed.fleet.api(*node).patient(Duration::from_secs(1)).is_ready().await, "two of three servers serve");
+    }
+    let all_here = Instant::now();
+    bed.fleet.start(founders[2]).expect("the process starts");
+    for node in &founders {
+        bed.fleet.ready(*node, PATIENCE).await.expect("the node serves");
+    }
+    living_voters(&mut bed).await;
+    figure(format!(
+        "three servers with the same settings are one cluster {:.1?} after the last came",
+        all_here.elapsed()
+    ));
+    bed.run_feeds(0..FEEDS).await;
+
+    let mut written = FEEDS;
+    for signal in [Signal::TERM, Signal::KILL] {
+        for old in bed.fleet.awake() {
+            replace(&mut bed, old, signal).await;
+            // A write, and everything runs.
+            bed.run_feeds(written..written + MORE).await;
+            written += MORE;
+        }
+    }
+    let all = bed.all_feeds();
+    bed.close(&all).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_of_three_are_lost_with_their_disks_and_the_third_goes_on_when_it_is_told_to() {
+    let mut bed = Bed::new(3, 0, &FeedPlan::new(FEEDS)).await;
+    bed.run_feeds(0..FEEDS).await;
+    for lost in [0, 1] {
+        bed.end(lost, Signal::KILL).await;
+        bed.discard(lost);
+    }
+    let since = Instant::now();
+    bed.end(2, Signal::TERM).await;
+    bed.fleet.plan_mut(2).extra.push("--force-new-cluster".to_owned());
+    bed.start(2).await;
+    bed.fleet.plan_mut(2).extra.pop();
+    bed.even().await;
+    figure(format!("every flow runs on the survivor {:.1?} after it was told to end", since.elapsed()));
+    for new in plan(&mut bed, 2) {
+        bed.start(new).await;
+    }
+    living_voters(&mut bed).await;
+    bed.even().await;
+    let all = bed.all_feeds();
+    bed.close(&all).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn after_a_full_stop_any_two_of_three_are_enough_to_go_on() {
+    let mut bed = Bed::new(3, 0, &FeedPlan::new(FEEDS)).await;
+    bed.run_feeds(0..FEEDS - 2 * MORE).await;
+    let mut written = FEEDS - 2 * MORE;
+    for two in [[0, 1], [1, 2]] {
+        for node in bed.fleet.awake() {
+            bed.fleet.signal(node, Signal::TERM).expect("the signal is sent");
+        }
+        for node in bed.fleet.awake() {
+            bed.end(node, Signal::TERM).await;
+        }
+        for node in two {
+            bed.fleet.start(node).expect("the process starts");
+        }
+        for node in two {
+            bed.fleet.ready(node, PATIENCE).await.expect("the node serves");
+        }
+        bed.run_feeds(written..written + MORE).await;
+        written += MORE;
+    }
+    let all = bed.all_feeds();
+    bed.close(&all).await;
+}
+
+/// SIGTERM: the new one comes first, as in a deployment. SIGKILL: as a scheduler finds out.
+async fn replace(bed: &mut Bed, old: usize, signal: Signal) {
+    let new = if signal == Signal::TERM {
+        let new = plan(bed, 1)[0];
+        bed.start(new).await;
+        Some(new)
+    } else {
+        None
+    };
+    let told = Instant::now();
+    bed.end(old, signal).await;
+    let ended = told.elapsed();
+    bed.discard(old);
+    if new.is_none() {
+        let new = plan(bed, 1)[0];
+        bed.start(new).await;
+    }
+    living_voters(bed).await;
+    let name = bed.fleet.name(old);
+    figure(format!("{signal:?} to {name}: gone after {ended:.1?}, three living voters after {:.1?}", told.elapsed()));
+}

@@ -1,0 +1,181 @@
+//! Directors as real processes. The simulator holds them to their seconds; here times are shown.
+
+mod access;
+mod manual;
+mod nodes;
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+    time::{Duration, Instant},
+};
+
+use axum::{Router, http::StatusCode};
+use serde_json::json;
+use tenure_testbed::size::size;
+use tokio::{net::TcpListener, time::sleep};
+
+use crate::support::{
+    cluster::{self, PATIENCE, figure, until},
+    federation::{Federation, ad},
+};
+
+/// Serves it for as long as the test runs. Gives its URL.
+async fn serve(router: Router) -> String {
+    let port = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", port.local_addr().unwrap());
+    tokio::spawn(axum::serve(port, router).into_future());
+    url
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn from_one_url_each_lists_three_and_asks_two_under_whatever_names() {
+    let mut all = Federation::planned(3);
+    let alias = |url: &String| url.replace("127.0.0.1", "localhost");
+    let metadata = json!({ "director_advertise_endpoints": [all.urls[1]], "jwks_uri": "" }).to_string();
+    let site = serve(Router::new().fallback(move || std::future::ready(metadata.clone()))).await;
+    all.set(0, "TENURE_DIRECTORS", alias(&all.urls[0]));
+    all.set(1, "TENURE_DIRECTORS", alias(&all.urls[0]));
+    all.set(2, "TENURE_DIRECTORS", site + "/.well-known/pelican-configuration");
+    let all = all.started().await;
+    all.all_have("settled", 1).await;
+    let rates = futures_util::future::join_all((0..3).map(async |n| {
+        let (start, before) = (Instant::now(), all.metric(n, "questions_total").await);
+        until("it asks", PATIENCE, async || all.metric(n, "questions_total").await >= before + 20.0).await;
+        assert_eq!(all.ask(n, "/v1/directors").await.matches("url").count(), 3);
+        20.0 / start.elapsed().as_secs_f64()
+    }))
+    .await;
+    assert!(rates.iter().all(|rate| *rate < 2.6), "{rates:?}");
+    assert!(all.ask(0, "/nothing").await.starts_with("404"));
+    figure(format!("questions a second: {rates:.1?}\n{}", all.tenure("director ls")));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_ad_is_relayed_between_two_that_are_cut_off_from_each_other() {
+    let mut all = Federation::planned(3);
+    // The first and the third are known by filters that let nobody in but the second.
+    for n in [0, 2] {
+        let (http, behind, second) = (all.http.clone(), format!("{}/v1/sync", all.urls[n]), all.urls[1].clone());
+        let filter = move |question: String| {
+            let call = question.contains(&second).then(|| http.post(&behind).body(question).send());
+            async { async { call?.await.ok()?.bytes().await.ok() }.await.ok_or(StatusCode::BAD_GATEWAY) }
+        };
+        all.set(n, "TENURE_ADVERTISE", serve(Router::new().fallback(filter)).await);
+    }
+    (0..3).for_each(|n| all.set(n, "TENURE_DIRECTORS", all.urls[1].clone()));
+    let all = all.started().await;
+    all.advertise(0, "files", &ad("files", "/data")).await;
+    let took = all.all_say("/data/a%20b?c=%2f", "307 http://files.example/data/a%20b?c=%2f").await;
+    until("the cut was met", PATIENCE, async || all.fleet.plan_of(2).last_words(99).contains("502")).await;
+    figure(format!("the third redirects after {took:.1?}"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restart_of_each_gives_only_redirects_and_one_of_all_no_404() {
+    let (mut all, services) = (Federation::planned(3).started().await, size(1_000, 10_000));
+    let mut callers = all.crowd(services);
+    all.all_have("offered", services).await;
+    all.all_have("settled", 1).await;
+    // By status: 0 if nobody listened, 1 if it led elsewhere.
+    let seen = Arc::new(Mutex::new(BTreeMap::<u16, u64>::new()));
+    let (urls, http, notes) = (all.urls.clone(), all.http.clone(), Arc::clone(&seen));
+    callers.spawn(async move {
+        for n in (0..services).cycle().step_by(7) {
+            let mut status = 0;
+            for url in urls.iter().cycle().skip(n % 3).take(3) {
+                let Ok(answer) = http.get(format!("{url}/data/{n}/a")).send().await else { continue };
+                let is_right =
+                    answer.headers().get("location").is_none_or(|to| *to == format!("http://s{n}.example/data/{n}/a"));
+                status = if is_right { answer.status().as_u16() } else { 1 };
+                drop(answer.bytes().await);
+                break;
+            }
+            *notes.lock().unwrap().entry(status).or_default() += 1;
+        }
+    });
+    let asked = || seen.lock().unwrap().values().sum::<u64>();
+    let mut back = Vec::new();
+    for n in 0..3 {
+        back.push(all.restart(n).await);
+        let before = asked();
+        until("the client asks on", PATIENCE, async || asked() > before + 1000).await;
+    }
+    let one_by_one = std::mem::take(&mut *seen.lock().unwrap());
+    figure(format!("{services} services; each listened again after {back:.2?}; answers {one_by_one:?}"));
+    assert!(one_by_one.keys().eq(&[307]));
+
+    all.restart_all().await;
+    let start = Instant::now();
+    all.all_have("offered", services).await;
+    let took = start.elapsed();
+    all.all_have("settled", 1).await;
+    let at_once = seen.lock().unwrap().clone();
+    figure(format!("all at once: complete after {took:.1?}; answers {at_once:?}"));
+    assert!(at_once.keys().all(|status| [0, 307, 503].contains(status)));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn of_two_processes_with_equal_names_all_offer_the_same_one() {
+    let all = Federation::planned(3).started().await;
+    let process = |host: &str, started: u64| json!({ "url": format!("http://{host}.example"), "serves": ["/data"], "instance": host, "started": started });
+    let (ahead, behind) = (process("ahead", 1_800_003_600_000), process("behind", 1_800_000_000_000));
+    tokio::join!(all.advertise(0, "files", &ahead), all.advertise(2, "files", &behind));
+    all.all_say("/data", "307 http://ahead.example/data").await;
+    for n in 0..3 {
+        let refused = all.advertise(n, "files", &behind).await;
+        assert!(refused.starts_with("409") && refused.contains("name_taken"), "{refused}");
+    }
+    figure(format!("all three: {}; the other process: 409 name_taken", all.ask(2, "/data").await));
+    all.advertise(2, "mirror", &behind).await;
+    all.all_say("/data", ".example/data>; rel=duplicate").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_silent_service_is_offered_for_its_ttl_and_then_said_to_be_silent() {
+    let all = Federation::planned(2).started().await;
+    let start = Instant::now();
+    all.advertise(0, "files", &json!({ "url": "http://files.example", "serves": ["/data"], "ttl": "10s" })).await;
+    all.all_say("/data", "307").await;
+    all.all_say("/data", "files serves it; last heard").await;
+    assert!(start.elapsed() >= Duration::from_secs(10) && all.tenure("director ads").contains("silent"));
+    figure(format!("307, and after {:.1?}: {}", start.elapsed(), all.ask(1, "/data").await));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_downtime_outlives_all_directors_and_its_end_one_that_was_off() {
+    let mut all = Federation::planned(3).started().await;
+    all.advertise(0, "files", &ad("files", "/data")).await;
+    figure(all.tenure("director downtime files --for 2h --reason disks"));
+    figure(format!("known at all after {:.1?}", all.all_say("/data", "min: disks").await));
+    all.restart_all().await;
+    all.all_say("/v1/ads", "min: disks").await;
+    all.advertise(1, "files", &ad("files", "/data")).await;
+    all.all_say("/data", "min: disks").await;
+
+    all.processes[0] = None;
+    figure(all.tenure("director downtime files --end"));
+    all.restart_all().await;
+    all.all_have("directors", 3).await;
+    sleep(cluster::CALM).await;
+    all.advertise(0, "files", &ad("files", "/data")).await;
+    all.all_say("/data", "307").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_is_wrong_with_an_ad_is_named() {
+    let all = Federation::planned(1).started().await;
+    for (field, value, words) in [
+        ("tll", json!("1m"), "has no field"),
+        ("ttl", json!(30), "write 30s"),
+        ("ttl", json!("1h"), "10s to 10m"),
+        ("url", json!("files:9000"), "is no URL"),
+        ("url", json!(all.urls[0]), "circles"),
+        ("serves", json!(["/v1/x"]), "directors answer /v1"),
+    ] {
+        let mut wrong = ad("files", "/data");
+        wrong[field] = value;
+        let said = all.advertise(0, "files", &wrong).await;
+        assert!(said.starts_with("422") && said.contains(words), "{said}");
+    }
+}

@@ -1,0 +1,53 @@
+//! Flows are found when their cluster cannot say where they are.
+
+use tenure_fleet::feeds::FeedPlan;
+
+use crate::support::{
+    cluster::{Bed, PATIENCE, figure, until},
+    federation::{Federation, said},
+};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn flows_are_found_without_a_quorum_and_without_any_server() {
+    let mut all = Federation::planned(2).started().await;
+    let arguments = vec!["--directors", all.urls[0].clone().leak()].leak();
+    let mut bed = Bed::with_arguments(&["all", "all", "all", "worker"], arguments, &FeedPlan::new(4)).await;
+    bed.run_feeds(0..4).await;
+    let flows = bed.flows().await;
+    let ids = [0, 1, 2, 3].map(|node| bed.of(&flows, node).pop_first().unwrap());
+    let apis = [0, 1, 2, 3].map(|node| format!("http://{}", bed.fleet.api(node).address()));
+    let (locate, home) =
+        (|n: usize| format!("/v1/locate/{}", ids[n]), |n: usize| format!("{}/v1/flows/{}", apis[n], ids[n]));
+    let http = all.http.clone();
+    let get = async |url: String| said(http.get(url).send().await.unwrap()).await;
+    for (node, api) in apis.iter().enumerate() {
+        all.all_say(&locate(node), &format!("307 {}", home(node))).await;
+        until("it knows both", PATIENCE, async || get(format!("{api}/v1/directors")).await.contains(&all.urls[1]))
+            .await;
+    }
+
+    // The one director that the nodes were told goes, too. Frozen first, neither server sees the other die.
+    all.processes[0] = None;
+    (0..2).for_each(|node| bed.fleet.freeze(node).unwrap());
+    (0..2).for_each(|node| _ = bed.kill(node));
+    for dead in 0..2 {
+        all.all_say(&locate(dead), "last heard").await;
+        until("the server knows", PATIENCE, async || get(apis[2].clone() + &locate(dead)).await.starts_with("503"))
+            .await;
+    }
+    for answer in [all.ask(1, &locate(2)).await, get(apis[2].clone() + &locate(2)).await] {
+        assert!(answer.starts_with(&format!("307 {}", home(2))), "{answer}");
+    }
+    figure(format!("two of three killed: 307 to the third; for theirs {}", all.ask(1, &locate(0)).await));
+
+    bed.fleet.freeze(2).unwrap();
+    assert!(get(home(3)).await.starts_with("200"), "the worker does not wait for a server that hangs");
+    bed.kill(2);
+    all.all_say(&locate(2), "last heard").await;
+    assert!(all.ask(1, &locate(3)).await.starts_with(&format!("307 {}", home(3))));
+    let own = get(home(3)).await;
+    assert!(own.starts_with("200") && own.contains(r#""state":"running""#), "{own}");
+    assert!(get(apis[3].clone() + &locate(3)).await.starts_with("307"));
+    assert!(get(apis[3].clone() + &locate(2)).await.starts_with("503"));
+    figure(format!("all servers killed: 307 to the worker, which says {own:.70}"));
+}

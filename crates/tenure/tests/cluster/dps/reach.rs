@@ -1,0 +1,71 @@
+//! A message has nothing called that its operator does not allow. Every address here is a server of the test.
+
+use serde_json::json;
+use tenure_fleet::feeds::FeedPlan;
+
+use crate::support::{
+    cluster::{PATIENCE, figure, until},
+    partner::Partner,
+    plane::data_plane,
+};
+
+#[tokio::test]
+async fn no_address_out_of_a_message_is_called_outside_reach() {
+    let (mut bed, plane) = data_plane(&["all"], &FeedPlan::new(1), false).await;
+    let (unlisted, api) = (Partner::at("127.0.0.2").await, bed.api());
+    let start = plane.start_message("t", bed.server.name(0));
+    let mut finite = plane.start_message("finite", "");
+    (finite["profile"], finite["callbackAddress"]) = (json!("count-push"), json!(plane.partner.url));
+    let endpoint = "/dataAddress/endpoint";
+    for (message, at, value, words) in [
+        (&start, endpoint, json!(format!("http://{}/v1/flows", api.address())), "own API"),
+        (&start, endpoint, json!(plane.urls[0].0), "own API"),
+        (&start, endpoint, json!(unlisted.url), "out of reach"),
+        (&start, endpoint, json!(unlisted.url.replace("http", "https")), "out of reach"),
+        (&start, endpoint, json!(unlisted.url.replace("127.0.0.2", "[::ffff:127.0.0.2]")), "out of reach"),
+        (&finite, "/callbackAddress", json!(unlisted.url), "out of reach"),
+        (&start, "/metadata", json!({ "topic": "a\nQUIT" }), "control character"),
+        (&start, "/metadata", json!({}), "\"topic\""),
+    ] {
+        let mut message = message.clone();
+        *message.pointer_mut(at).unwrap() = value;
+        let (status, problem) = plane.call(0, "start", &message).await;
+        figure(format!("{status} {}", problem["detail"]));
+        assert!(status == 400 && problem["detail"].as_str().unwrap().contains(words));
+    }
+    assert!(bed.flows().await.is_empty());
+
+    let ear = "transfers/finite/dataflow/completed";
+    plane.partner.book().answers.extend(["t", ear].map(|path| (path.to_owned(), vec![307])));
+    for (message, path) in [(&start, "t"), (&finite, ear)] {
+        plane.ok(0, "start", message).await;
+        plane.partner.gets(path, 2).await;
+    }
+    assert!(plane.partner.posts("elsewhere").is_empty());
+    assert_eq!(plane.call(0, "t/resume", &json!({ "dataAddress": { "endpoint": unlisted.url } })).await.0, 400);
+
+    // As when a name has come to mean something else: whoever dials judges again.
+    let mut flow = bed.document(0);
+    flow["sink"] = json!({ "http": { "url": unlisted.url, "reach": ["127.0.0.1/32"] } });
+    api.put(&flow).await.unwrap();
+    until("a refusal", PATIENCE, async || {
+        api.flow(bed.server.name(0)).await.unwrap().to_string().contains("sink_unreachable")
+    })
+    .await;
+    figure(format!("the unlisted server saw {} connections", unlisted.book().connections));
+    assert_eq!(unlisted.book().connections, 0);
+}
+
+#[tokio::test]
+async fn the_standard_profile_takes_only_https_at_its_start_and_when_it_resumes() {
+    let (bed, plane) = data_plane(&["all"], &FeedPlan::new(1), false).await;
+    let mut message = plane.start_message("t", bed.server.name(0));
+    message["profile"] = json!("https://w3id.org/dspace-sig/profile/http-push");
+    for call in ["start", "t/resume"] {
+        message["dataAddress"]["endpoint"] = json!(plane.partner.url);
+        let (status, problem) = plane.call(0, call, &message).await;
+        assert!(status == 400 && problem.to_string().contains("must be https"), "{call}: {problem}");
+        message["dataAddress"]["endpoint"] = json!(plane.partner.url.replace("http", "https"));
+        plane.ok(0, call, &message).await;
+    }
+}

@@ -1,0 +1,83 @@
+//! After the 200 of a stop nothing arrives.
+
+use std::time::{Duration, Instant};
+
+use futures_util::{StreamExt as _, stream};
+use tenure_fleet::feeds::FeedPlan;
+use tokio::{io::AsyncReadExt as _, net::TcpSocket};
+
+use crate::support::{
+    cluster::{Bed, CALM, figure},
+    plane::{ControlPlane, data_plane},
+};
+
+const STOPS: usize = 100;
+
+/// The worker holds every flow, and the server is called.
+async fn running(answer: u16) -> (Bed, ControlPlane, Vec<String>) {
+    let (bed, plane) = data_plane(&["server", "worker"], &FeedPlan::new(STOPS), true).await;
+    let ids: Vec<String> = bed.server.names().map(str::to_owned).collect();
+    for id in &ids {
+        plane.partner.book().answers.insert(id.clone(), vec![answer; 1000]);
+        plane.ok(0, "start", &plane.start_message(id, id)).await;
+    }
+    for id in &ids {
+        plane.partner.gets(id, 2).await;
+    }
+    (bed, plane, ids)
+}
+
+async fn stay_silent(how: &str, plane: &ControlPlane, ids: &[String], at_once: usize, then: impl AsyncFnOnce()) {
+    let stop = async |n: usize| {
+        let start = Instant::now();
+        plane.tell(0, &ids[n], ["suspend", "terminate", "completed"][n % 3]).await;
+        (plane.partner.bytes(&ids[n]), start.elapsed())
+    };
+    let (bytes, took): (Vec<usize>, Vec<Duration>) = stream::iter(0..STOPS).map(&stop).buffered(at_once).unzip().await;
+    then().await;
+    tokio::time::sleep(CALM).await;
+    let late = ids.iter().map(|id| plane.partner.bytes(id)).sum::<usize>() - bytes.iter().sum::<usize>();
+    figure(format!("{STOPS} stops {how}: {late} bytes after the 200, the slowest {:.0?}", took.iter().max().unwrap()));
+    assert_eq!(late, 0);
+}
+
+#[tokio::test]
+async fn a_stop_through_another_node_is_true() {
+    let (_bed, plane, ids) = running(200).await;
+    stay_silent("through another node", &plane, &ids, 1, async || ()).await;
+}
+
+#[tokio::test]
+async fn a_frozen_holder_sends_nothing_when_it_wakes() {
+    let (mut bed, plane, ids) = running(200).await;
+    bed.fleet.freeze(1).unwrap();
+    stay_silent("of a frozen holder", &plane, &ids, STOPS, async || bed.fleet.thaw(1).unwrap()).await;
+}
+
+#[tokio::test]
+async fn a_dead_receiver_holds_up_no_stop_and_gets_nothing_when_it_is_back() {
+    let (_bed, plane, ids) = running(503).await;
+    stay_silent("before a dead receiver", &plane, &ids, 1, async || plane.partner.book().answers.clear()).await;
+}
+
+#[tokio::test]
+async fn a_receiver_that_hangs_finds_no_more_than_its_socket_held() {
+    let (_bed, plane) = data_plane(&["all"], &FeedPlan::new(1), true).await;
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.set_recv_buffer_size(1024).and_then(|()| socket.bind(([127, 0, 0, 1], 0).into())).unwrap();
+    let (listener, mut message) = (socket.listen(1).unwrap(), plane.start_message("t", ""));
+    message["dataAddress"]["endpoint"] = format!("http://{}/", listener.local_addr().unwrap()).into();
+    message["profile"] = "count-push".into();
+    plane.ok(0, "start", &message).await;
+    let (mut stream, _) = listener.accept().await.unwrap();
+    stream.readable().await.unwrap();
+    let (start, mut read) = (Instant::now(), Vec::new());
+    plane.tell(0, "t", "terminate").await;
+    let (took, held) = (start.elapsed(), stream.peek(&mut [0; 16_384]).await.unwrap());
+    let end = stream.read_to_end(&mut read).await;
+    figure(format!(
+        "a receiver that hangs: stopped in {took:.1?}; its socket held {held} bytes, and gave {}",
+        read.len()
+    ));
+    assert!(end.is_err() && read.len() == held, "{end:?}");
+}

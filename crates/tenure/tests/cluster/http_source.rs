@@ -1,0 +1,216 @@
+//! Feeds over HTTP, from servers that cut, redirect and refuse.
+
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use serde_json::{Value, json};
+use tenure_fleet::feeds::FeedPlan;
+use tokio::{
+    io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
+    net::TcpListener,
+    time::sleep,
+};
+
+use crate::support::cluster::{Bed, CALM, PATIENCE, figure, until};
+
+const EVENTS: &str = "200 OK\r\nContent-Type: text/event-stream; charset=utf-8";
+/// In the place of a status: no answer at all.
+const HANGS: &str = "";
+/// The last chunk of a body.
+const END: &str = "0\r\n\r\n";
+
+/// A web server, and the heads of its requests.
+struct Upstream {
+    url: String,
+    asked: Arc<Mutex<Vec<String>>>,
+}
+
+impl Upstream {
+    /// Answers each request with a status and headers, and with a chunked body, piece by piece.
+    async fn start(answer: impl Fn(&str) -> (String, Vec<String>) + Send + 'static) -> Upstream {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let upstream = Upstream { url: format!("http://{}", listener.local_addr().unwrap()), asked: Arc::default() };
+        let asked = Arc::clone(&upstream.asked);
+        tokio::spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                let (mut stream, mut request) = (BufReader::new(stream), String::new());
+                while stream.read_line(&mut request).await.is_ok_and(|length| length > 2) {}
+                let (head, pieces) = answer(&request);
+                asked.lock().unwrap().push(request);
+                tokio::spawn(async move {
+                    if head == HANGS {
+                        sleep(PATIENCE).await;
+                    }
+                    stream
+                        .write_all(format!("HTTP/1.1 {head}\r\nTransfer-Encoding: chunked\r\n\r\n").as_bytes())
+                        .await?;
+                    for piece in pieces {
+                        stream.write_all(piece.as_bytes()).await?;
+                        sleep(Duration::from_millis(10)).await;
+                    }
+                    stream.shutdown().await
+                });
+            }
+        });
+        upstream
+    }
+
+    fn asked(&self) -> Vec<String> {
+        self.asked.lock().unwrap().clone()
+    }
+}
+
+fn chunk(text: &str) -> String {
+    format!("{:x}\r\n{text}\r\n", text.len())
+}
+
+/// The number behind that text; 0 without one.
+fn number_after(text: &str, request: &str) -> u64 {
+    request.split_once(text).and_then(|(_, rest)| rest.split_whitespace().next()?.parse().ok()).unwrap_or(0)
+}
+
+fn flow(id: &str, http: Value, codec: Value, number: &str) -> Value {
+    let sink =
+        json!({ "url": { "env": "PG_URL" }, "table": id, "columns": { "n": { "at": number, "type": "bigint" } } });
+    json!({ "id": id, "source": { "http": http }, "codec": { "ndjson": codec }, "sink": { "postgres": sink } })
+}
+
+/// Waits for so many rows, which must be 1, 2, 3 and so on. Gives how many there are.
+async fn counts_to(bed: &Bed, table: &str, least: usize) -> usize {
+    let (database, sql) = (bed.database().await, format!("SELECT n FROM {table} ORDER BY n"));
+    until(table, PATIENCE, async || database.query(&sql, &[]).await.is_ok_and(|rows| rows.len() >= least)).await;
+    let numbers: Vec<i64> = database.query(&sql, &[]).await.unwrap().iter().map(|row| row.get(0)).collect();
+    assert_eq!(numbers, Vec::from_iter(1..=numbers.len() as i64), "{table}");
+    assert!(database.query("SELECT FROM tenure_rejected", &[]).await.unwrap().is_empty());
+    numbers.len()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cut_streams_and_a_killed_holder_leave_every_id_once() {
+    let upstream = Upstream::start(|request| {
+        let is_events = request.contains("text/event-stream");
+        let last = number_after(if is_events { "last-event-id: " } else { "after=" }, request);
+        let record = |n| {
+            if is_events {
+                format!(":\r\nid: {n}\r\ndata: {{\"n\": {n}}}\r\n\r\n")
+            } else {
+                format!("{{\"n\": {n}}}\n")
+            }
+        };
+        let mut pieces: Vec<String> = (last + 1..=last + 31).map(|n| chunk(&record(n))).collect();
+        // Each ends within a record: most of them properly, as a load balancer does it, and some not.
+        let cut = record(last + 32);
+        pieces.push(chunk(&cut[..cut.len() - 2]));
+        pieces.extend((last % 5 != 1).then(|| END.to_owned()));
+        (if is_events { EVENTS } else { "200 OK" }.to_owned(), pieces)
+    })
+    .await;
+    let mut bed = Bed::new(1, 2, &FeedPlan::new(1)).await;
+    // Positions are opaque, so nothing but the right request keeps a record from being stored twice.
+    let events = |id| flow(id, json!({ "url": upstream.url, "events": true }), json!({ "position": "/id" }), "/data/n");
+    let lines = |id| {
+        flow(id, json!({ "url": format!("{}?after={{position|0}}", upstream.url) }), json!({ "position": "/n" }), "/n")
+    };
+    let (api, names) = (bed.api(), ["e1", "e2", "e3", "l1", "l2", "l3"]);
+    api.apply(&names.map(|id| if id.starts_with('e') { events(id) } else { lines(id) })).await.unwrap();
+    for id in names {
+        counts_to(&bed, id, 100).await;
+    }
+    let flows = bed.flows().await;
+    assert_eq!(bed.of(&flows, 0).len(), 2, "flows of both kinds are on the other nodes");
+    bed.kill(1);
+    bed.kill(2);
+    let mut rows = 0;
+    for id in names {
+        rows += counts_to(&bed, id, counts_to(&bed, id, 0).await + 70).await;
+    }
+    figure(format!("{} cut streams, 2 killed holders: {rows} rows, every id once", upstream.asked().len()));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_foreign_redirect_gets_no_header_and_ones_own_gets_all() {
+    let foreign = Upstream::start(|request| {
+        let n = number_after("last-event-id: ", request) + 1;
+        (EVENTS.to_owned(), vec![chunk(&format!("retry: 200\nid: {n}\ndata: {n}\n\n")), END.to_owned()])
+    })
+    .await;
+    let elsewhere = foreign.url.clone();
+    let own = Upstream::start(move |request| {
+        let to = if request.starts_with("GET /v1/old") { "new" } else { &elsewhere };
+        (format!("307 Temporary Redirect\r\nLocation: {to}"), Vec::new())
+    })
+    .await;
+    let mut bed = Bed::new(1, 0, &FeedPlan::new(1)).await;
+    let url = own.url.replace("//", "//me:p%40@") + "/v1/old";
+    let http = json!({ "url": url, "events": true, "headers": { "X-Key": { "value": "MARKER" } } });
+    let applied = bed.api().put(&flow("moved", http, json!({ "position": "/id" }), "/data")).await.unwrap();
+    assert!(!applied.to_string().contains("MARKER"));
+    counts_to(&bed, "moved", 3).await;
+    assert!(own.asked()[1].starts_with("GET /v1/new "));
+    assert!(own.asked().iter().all(|it| it.contains("x-key: MARKER") && it.contains("authorization: Basic bWU6cEA=")));
+    assert!(foreign.asked().iter().all(|it| !it.contains("x-key") && !it.contains("authorization")));
+    figure(format!("the foreign server was asked {:?}", foreign.asked()[1]));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_polled_flow_runs_on_under_one_claim_and_stops_between_two_requests() {
+    let upstream = Upstream::start(|request| match number_after("after=", request) {
+        6 => ("204 No Content".to_owned(), Vec::new()),
+        last => {
+            // The second page has nothing that is wanted.
+            let item = |at: u64| json!({ "at": at, "n": if at > 4 { at - 2 } else { at }, "wanted": last != 2 });
+            let page = format!("{:#}", json!({ "items": [item(last + 1), item(last + 2)] }));
+            (
+                "200 OK\r\nContent-Type: application/json".to_owned(),
+                vec![chunk(&page[..9]), chunk(&page[9..]), END.to_owned()],
+            )
+        }
+    })
+    .await;
+    let mut bed = Bed::new(1, 0, &FeedPlan::new(1)).await;
+    let http = |every| json!({ "url": format!("{}/?after={{position|0}}", upstream.url), "every": every });
+    let polled = |id, every| {
+        flow(id, http(every), json!({ "each": "/items", "position": "/at", "where": { "/wanted": true } }), "/n")
+    };
+    bed.api().apply(&[polled("often", "1s"), polled("seldom", "1h")]).await.unwrap();
+    let before = bed.even().await;
+    until("it asks on after nothing", PATIENCE, async || upstream.asked().len() > 5).await;
+    assert_eq!((counts_to(&bed, "often", 4).await, counts_to(&bed, "seldom", 2).await), (4, 2));
+    assert!(bed.flows().await.values().all(|it| it.state == "running" && it.token == before[&it.id].token));
+    bed.api().tell("seldom", "suspend").await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_answer_that_is_no_feed_is_named_and_204_is_not_asked_again() {
+    const ANSWERS: [(&str, bool, &str); 9] = [
+        ("204 No Content", true, "source_ended"),
+        ("401 Unauthorized", true, "answered 401 Unauthorized (no {x-key})"),
+        ("200 OK\r\nContent-Type: text/html", true, "answers with text/html"),
+        (EVENTS, false, "`events: true`"),
+        ("200 OK\r\nContent-Encoding: gzip", false, "answers with gzip"),
+        ("302 Found\r\nLocation: /5", false, "redirects more than 5 times"),
+        ("200 OK\r\nContent-Type: application/json", false, "raise the codec's max_line"),
+        (HANGS, true, "was not open within"),
+        ("200 OK", false, "`every` is for answers"),
+    ];
+    let upstream = Upstream::start(|request| {
+        (ANSWERS[number_after("GET /", request) as usize].0.to_owned(), vec![chunk("no MARKER"), END.to_owned()])
+    })
+    .await;
+    let mut bed = Bed::new(1, 0, &FeedPlan::new(1)).await;
+    let api = bed.api();
+    for (n, (_, events, words)) in ANSWERS.into_iter().enumerate() {
+        let mut http = json!({ "url": format!("{}/{n}", upstream.url), "events": events, "headers": { "x-key": { "value": "MARKER" } } });
+        http["every"] = json!(words.contains("max_line").then_some("1s"));
+        let id = format!("f{n}");
+        api.put(&flow(&id, http, json!({ "max_line": 5 }), "/n")).await.unwrap();
+        until(words, PATIENCE, async || api.flow(&id).await.unwrap()["reason"].to_string().contains(words)).await;
+    }
+    let times = || upstream.asked().iter().filter(|request| request.starts_with("GET /0")).count();
+    sleep(CALM).await;
+    assert_eq!(times(), 1);
+    api.tell("f0", "restart").await.unwrap();
+    until("a restart asks once more", PATIENCE, async || times() == 2).await;
+}

@@ -1,0 +1,32 @@
+//! Clusters of real processes with real servers and a browser. Part of `cargo xtask test`.
+
+#[path = "../support/mod.rs"]
+mod support;
+
+mod another_table;
+mod bad_feeds;
+mod catalog;
+mod containers;
+mod dashboard;
+mod deployment;
+mod directors;
+mod dps;
+mod elsewhere;
+mod founded_anew;
+mod freeze;
+mod hosts;
+mod http_source;
+mod journal;
+mod power_loss;
+mod quorum_loss;
+mod released;
+mod secret;
+#[cfg(feature = "mongodb")]
+mod sink_mongodb;
+mod slow_database;
+mod stop;
+mod timed;
+mod upstreams;
+mod verify;
+mod verify_bed;
+mod verify_live;

@@ -1,0 +1,81 @@
+//! The command line of an earlier release against a node of this one.
+
+use std::{
+    net::TcpListener,
+    path::Path,
+    process::{Command, Output},
+};
+
+use serde_json::{Value, json};
+use tenure_fleet::{
+    documents::{self, Way},
+    feeds::{FeedPlan, FeedServer},
+    fleet::Fleet,
+};
+
+use crate::support::cluster::{PATIENCE, released};
+
+/// Runs the released program and holds it to its exit code. Gives what it said.
+fn run(version: &str, server: &str, line: &str, code: i32) -> String {
+    let words = line.split_whitespace();
+    let Output { status, stdout, stderr } = Command::new(released(version))
+        .args(words)
+        .args(["--server", server])
+        .output()
+        .expect("the released program runs");
+    let said = String::from_utf8_lossy(&[stdout, stderr].concat()).into_owned();
+    assert_eq!(status.code(), Some(code), "tenure {line}: {said}");
+    said
+}
+
+pub(super) async fn assert_command_line_works(version: &str) {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut fleet = Fleet::new(Path::new(env!("CARGO_BIN_EXE_tenure")), dir.path()).expect("a fleet");
+    let n1 = fleet.plan(&[], &[]).expect("a plan");
+    fleet.start(n1).expect("it starts");
+    fleet.ready(n1, PATIENCE).await.expect("it serves");
+    let server = format!("http://{}", fleet.api(n1).address());
+    let ask = |line: &str, code: i32| run(version, &server, line, code);
+
+    let feeds = FeedServer::start(&FeedPlan::new(2)).expect("feeds");
+    let sink = documents::sqlite(&dir.path().join("feeds.db"));
+    let flows = [0, 1].map(|feed| documents::flow(&feeds, feed, Way::Tcp, &sink).to_string());
+    let file = dir.path().join("flows.ndjson");
+    std::fs::write(&file, flows.join("\n")).expect("the documents are written");
+    let file = file.display();
+
+    assert!(ask(&format!("check {file}"), 0).contains("2 documents"));
+    assert!(ask(&format!("explain {file}"), 0).contains("f000: tcp -> ndjson -> sqlite"));
+    assert!(ask(&format!("apply -f {file}"), 0).contains("2 created"));
+    assert!(ask(&format!("apply -f {file}"), 0).contains("2 unchanged"));
+    while !["f000", "f001"].iter().all(|flow| ask("flow ls --state running", 0).contains(flow)) {
+        fleet.check().expect("the node lives");
+    }
+    let shown: Value = serde_json::from_str(&ask("flow show f000 --output json", 0)).expect("JSON");
+    assert_eq!((&shown["node"], &shown["spec"]["id"]), (&json!("n1"), &json!("f000")));
+    assert!(ask("flow why f000", 0).contains("f000 is running on n1"));
+    ask("plan", 0);
+    assert!(ask("node ls", 0).contains("n1"));
+    assert!(ask("cluster status", 0).contains("ok"));
+
+    ask("flow suspend f000", 0);
+    assert!(ask("flow ls --state suspended", 0).contains("f000"));
+    ask("flow resume f000", 0);
+    ask("flow restart f001", 0);
+    ask("flow move f001 --to n1", 0);
+    ask("node cordon n1", 0);
+    ask("node uncordon n1", 0);
+    feeds.stop_production();
+    ask("flow terminate f000 f001", 0);
+    let verified: Value =
+        serde_json::from_str(&ask(&format!("verify -f {file} --sequence seq --per feed --output json"), 0))
+            .expect("JSON");
+    assert_eq!(verified["sinks"][0]["flows"].as_array().map(Vec::len), Some(2), "{verified}");
+
+    ask("flow suspend f000", 4);
+    ask("flow rm f000", 0);
+    ask("flow show f000", 3);
+    ask("flow move f001", 2);
+    let nobody = TcpListener::bind("127.0.0.1:0").expect("a port").local_addr().expect("its address");
+    run(version, &format!("http://{nobody}"), "node ls", 5);
+}

@@ -1,0 +1,155 @@
+//! One secret that all nodes share: it comes to a cluster that had none, is changed, and keeps strangers out, while
+//! feeds are read.
+
+use std::{
+    io::{Read, Write},
+    net::TcpStream,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use rustix::process::Signal;
+use tenure_fleet::feeds::FeedPlan;
+
+use crate::support::cluster::{Bed, PATIENCE, figure, until};
+
+const FEEDS: usize = 100;
+/// The longest time that a feed may have no reader.
+const GAP: Duration = Duration::from_secs(2);
+const OLD: &str = "0123456789abcdef0123456789abcdef";
+const NEW: &str = "fedcba9876543210fedcba9876543210";
+
+/// One node after the other ends in order and starts again, with other settings.
+async fn restart_each(bed: &mut Bed, change: impl Fn(&mut Vec<String>)) {
+    for node in bed.fleet.awake() {
+        bed.fleet.signal(node, Signal::TERM).expect("the signal is sent");
+        let process = bed.fleet.process(node).expect("a process");
+        process.end_within(PATIENCE).await.expect("its status").expect("it ends");
+        change(&mut bed.fleet.plan_mut(node).extra);
+        bed.start(node).await;
+        bed.even().await;
+    }
+}
+
+/// Every node has a file of its own with the secret, as it has on hosts.
+fn file_of(bed: &Bed, node: usize) -> PathBuf {
+    bed.fleet.dir().join(format!("{}.secret", bed.fleet.name(node)))
+}
+
+/// The nodes learn a secret one after the other.
+async fn tell_each(bed: &mut Bed, secrets: &str) {
+    let takes = secrets.split_whitespace().count();
+    for node in bed.fleet.awake() {
+        std::fs::write(file_of(bed, node), secrets).expect("the secret is written");
+        let said =
+            |bed: &Bed| bed.fleet.plan_of(node).last_words(10_000).matches("the cluster's secret has changed").count();
+        let before = said(bed);
+        until("the node has seen its new secret", PATIENCE, || {
+            let seen = said(bed) > before;
+            async move { seen }
+        })
+        .await;
+    }
+    figure(format!("every node knows {takes} secrets"));
+}
+
+/// A member comes back with a former secret. It says why it is alone, and does not found another cluster beside the
+/// one that lives. Then it knows better.
+async fn forgotten(bed: &mut Bed, node: usize) {
+    bed.fleet.signal(node, Signal::TERM).expect("the signal is sent");
+    let process = bed.fleet.process(node).expect("a process");
+    process.end_within(PATIENCE).await.expect("its status").expect("it ends");
+    std::fs::write(file_of(bed, node), OLD).expect("the secret is written");
+    bed.fleet.start(node).expect("the process starts");
+    until("it says that its secret is another one", PATIENCE, || {
+        let said = bed.fleet.plan_of(node).last_words(20).contains("cannot be talked to: it has another secret");
+        async move { said }
+    })
+    .await;
+    bed.fleet.kill(node).expect("the process is killed");
+    bed.fleet.plan_mut(node).extra.push("--force-new-cluster".to_owned());
+    bed.fleet.start(node).expect("the process starts");
+    let ended = bed.fleet.process(node).expect("a process").end_within(PATIENCE).await.expect("its status");
+    let said = bed.fleet.plan_of(node).last_words(5);
+    assert!(ended.is_some_and(|status| !status.success()) && said.contains("whether the cluster is alive"), "{said}");
+    bed.fleet.plan_mut(node).extra.pop();
+    std::fs::write(file_of(bed, node), NEW).expect("the secret is written");
+    bed.start(node).await;
+    bed.even().await;
+}
+
+/// A node with that secret, or none, asks to join. Gives what it says until it has said `word`.
+async fn stranger(bed: &mut Bed, secret: Option<&str>, word: &str) {
+    let node = bed.plan("all");
+    if let Some(secret) = secret {
+        bed.fleet.plan_mut(node).env.push(("TENURE_SECRET".to_owned(), secret.to_owned()));
+    }
+    bed.fleet.start(node).expect("the process starts");
+    until("the stranger is told why it is refused", PATIENCE, || {
+        let told = bed.fleet.plan_of(node).last_words(1_000).contains(word);
+        async move { told }
+    })
+    .await;
+    bed.fleet.kill(node).expect("the process is killed");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_plain_cluster_gets_a_secret_and_another_one_and_strangers_stay_outside() {
+    let mut bed = Bed::new(3, 0, &FeedPlan::new(FEEDS)).await;
+    bed.run_feeds(0..FEEDS).await;
+    let begins = bed.server.now();
+    for node in bed.fleet.all() {
+        let file = file_of(&bed, node);
+        std::fs::write(&file, OLD).expect("the secret is written");
+        let file = file.display().to_string();
+        bed.fleet.plan_mut(node).env.push(("TENURE_SECRET_FILE".to_owned(), file));
+    }
+    // First each node understands both, then none speaks without it.
+    restart_each(&mut bed, |extra| extra.push("--insecure".to_owned())).await;
+    restart_each(&mut bed, |extra| extra.retain(|argument| argument != "--insecure")).await;
+    stranger(&mut bed, None, "it speaks TLS: its cluster has a secret").await;
+    stranger(&mut bed, Some(NEW), "it has another secret").await;
+    speaks_http(bed.fleet.plan_of(0).peer);
+
+    tell_each(&mut bed, &format!("{NEW} {OLD}")).await;
+    tell_each(&mut bed, NEW).await;
+    stranger(&mut bed, Some(OLD), "it has another secret").await;
+    forgotten(&mut bed, 0).await;
+    let node = bed.plan("all");
+    bed.fleet.plan_mut(node).env.push(("TENURE_SECRET".to_owned(), NEW.to_owned()));
+    bed.start(node).await;
+    bed.even().await;
+
+    let gaps = bed.server.report().gaps_between(begins, bed.server.now());
+    figure(format!("from no secret to another one: {gaps}"));
+    assert!(gaps.longest <= GAP, "{gaps}");
+    let logs = bed.fleet.all().map(|node| bed.fleet.plan_of(node).last_words(100_000)).collect::<String>();
+    assert!(!logs.contains(OLD) && !logs.contains(NEW), "no log has a secret");
+    assert!(!holds(bed.fleet.dir(), NEW), "nor has a data directory");
+    let all = bed.all_feeds();
+    bed.close(&all).await;
+}
+
+/// Nothing but a refusal comes back.
+fn speaks_http(peer: std::net::SocketAddr) {
+    let mut stream = TcpStream::connect(peer).expect("the port is open");
+    stream.set_read_timeout(Some(PATIENCE)).expect("a deadline");
+    stream.write_all(b"GET /v1/flows HTTP/1.1\r\nHost: n1\r\n\r\n").expect("it is sent");
+    let mut answer = Vec::new();
+    let ended = stream.read_to_end(&mut answer);
+    assert!(answer.len() < 16, "{ended:?}: {}", String::from_utf8_lossy(&answer));
+}
+
+/// Whether a file of a node's data has these words.
+fn holds(dir: &Path, words: &str) -> bool {
+    let entries = std::fs::read_dir(dir).expect("the directory is read");
+    let mut paths = entries.map(|entry| entry.expect("an entry").path());
+    paths.any(|path| {
+        if path.is_dir() {
+            return holds(&path, words);
+        }
+        let bytes = std::fs::read(&path).unwrap_or_default();
+        path.extension().is_none_or(|ext| ext != "secret")
+            && bytes.windows(words.len()).any(|part| part == words.as_bytes())
+    })
+}

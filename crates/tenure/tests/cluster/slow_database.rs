@@ -1,0 +1,59 @@
+//! A database that takes fewer rows than the feed brings: it is given no more than it takes in good time, rows
+//! land all the while, and the flow says what it waits for.
+
+use std::time::{Duration, Instant};
+
+use tenure_fleet::{
+    documents::TABLE,
+    feeds::{FeedPlan, Manner},
+};
+use tenure_testbed::size::setting;
+use tokio::time::sleep;
+
+use crate::support::cluster::{Bed, PATIENCE, figure, until};
+
+/// Nobody should see the table stand still for longer.
+const STILL_MAX: Duration = Duration::from_secs(10);
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slow_database_is_filled_steadily_and_the_flow_says_that_it_is_slow() {
+    let backlog = setting("TENURE_TEST_BACKLOG", 12_000) as i64;
+    let mut bed = Bed::new(1, 0, &FeedPlan::new(1)).await;
+    bed.run_feeds(0..1).await;
+    let database = bed.database().await;
+    let slow = format!(
+        "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_sleep(0.0005); RETURN NEW; END $$;
+         CREATE TRIGGER slow BEFORE INSERT ON {TABLE} FOR EACH ROW EXECUTE FUNCTION slow()"
+    );
+    database.batch_execute(&slow).await.expect("the table becomes slow");
+    let count = || async {
+        let row = database.query_one(&format!("SELECT count(*) FROM {TABLE}"), &[]).await.expect("a count");
+        row.get::<_, i64>(0)
+    };
+    bed.server.misbehave(0, Manner::Flood);
+    let (start, first) = (Instant::now(), count().await);
+    let (mut rows, mut since, mut still) = (first, Instant::now(), Duration::ZERO);
+    while rows - first < backlog {
+        sleep(Duration::from_millis(200)).await;
+        let now = count().await;
+        still = still.max(since.elapsed());
+        assert!(still < STILL_MAX, "nothing was stored for {still:?}, after {} rows", rows - first);
+        if now > rows {
+            (rows, since) = (now, Instant::now());
+        }
+    }
+    let rate = (rows - first) as f64 / start.elapsed().as_secs_f64();
+    figure(format!(
+        "{} rows at {rate:.0} a second; the table never stood still for more than {still:.1?}",
+        rows - first
+    ));
+    let (api, name) = (bed.api(), bed.server.name(0).to_owned());
+    until("the flow says that the database is slow", PATIENCE, || async {
+        api.flow(&name).await.is_ok_and(|flow| flow["reason"]["code"] == "sink_slow")
+    })
+    .await;
+    let flow = api.flow(&name).await.expect("the flow");
+    figure(format!("{name}: {} {}", flow["state"], flow["reason"]));
+    database.batch_execute(&format!("DROP TRIGGER slow ON {TABLE}")).await.expect("the table is quick again");
+    bed.close(&[name].into()).await;
+}

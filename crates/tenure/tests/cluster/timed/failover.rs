@@ -1,0 +1,116 @@
+//! Whoever is killed, every feed has a reader again in time, nothing is lost, nothing is doubled, and nobody else is
+//! disturbed.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use tenure_fleet::feeds::FeedPlan;
+use tenure_testbed::size::size;
+use tokio::time::sleep;
+
+use crate::support::cluster::{Bed, CALM, Part, TTL, assert_moved_once, fewest_moves, figure};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn feeds_of_a_killed_node_are_read_again_in_time_and_nothing_is_lost_or_doubled() {
+    let feeds = size(300, 1_000);
+    let mut bed = Bed::new(3, 0, &FeedPlan::new(feeds)).await;
+    bed.run_feeds(0..feeds).await;
+    for part in [Part::Plain, Part::Coordinator, Part::Leader] {
+        let (node, led) = bed.pick(part).await;
+        lose(&mut bed, part, node, led, feeds).await;
+        come_back(&mut bed, node).await;
+    }
+    let all = bed.all_feeds();
+    bed.close(&all).await;
+}
+
+/// Sessions last so long here that whoever waited for one would fail the test.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_dead_process_is_not_waited_for_but_by_feeds_that_must_have_one_reader() {
+    const FEEDS: usize = 40;
+    let roles = ["all", "all", "all", "worker"];
+    let mut bed = Bed::with_arguments(&roles, &["--session-ttl", "600s"], &FeedPlan::new(FEEDS)).await;
+    let strict = |feed: &usize| feed.is_multiple_of(3);
+    let documents = (0..FEEDS).map(|feed| {
+        let mut document = bed.document(feed);
+        if strict(&feed) {
+            document["supervision"] = serde_json::json!({ "on_lease_loss": "stop" });
+        }
+        document
+    });
+    let documents: Vec<_> = documents.collect();
+    assert_eq!(bed.fleet.api(0).apply(&documents).await.expect("applied").failed, 0);
+    let strict: BTreeSet<String> = (0..FEEDS).filter(strict).map(|feed| bed.server.name(feed).to_owned()).collect();
+    let mut waiting = BTreeSet::new();
+    for (node, what) in [(3, "the worker"), (bed.pick(Part::Leader).await.0, "the leader")] {
+        let before = bed.even().await;
+        // Every server has to have heard and reached a node before it can find it gone.
+        sleep(CALM).await;
+        let victims = bed.of(&before, node);
+        let killed = bed.kill(node);
+        bed.seen_gone(&victims, killed).await;
+        waiting.extend(victims.intersection(&strict).cloned());
+        assert!(!waiting.is_empty() && !victims.is_subset(&strict), "{what} has feeds of both kinds: {victims:?}");
+        bed.all_read(FEEDS - waiting.len()).await;
+        sleep(CALM).await;
+        assert_eq!(bed.server.read_now(), FEEDS - waiting.len(), "a feed with one reader waits for the session");
+        let state = |node: &tenure_fleet::client::NodeInfo| (node.name.clone(), node.state.clone());
+        let states: Vec<_> = bed.fleet.nodes().await.expect("nodes").iter().map(state).collect();
+        assert!(states.contains(&(bed.fleet.name(node).to_owned(), "suspected".to_owned())), "{states:?}");
+        if node == 3 {
+            bed.start(node).await;
+            waiting.clear();
+        }
+    }
+}
+
+async fn lose(bed: &mut Bed, part: Part, node: usize, led: bool, feeds: usize) {
+    let before = bed.flows().await;
+    let victims = bed.of(&before, node);
+    let killed = bed.kill(node);
+    bed.seen_gone(&victims, killed).await;
+    bed.all_read(feeds).await;
+    // Long enough to see others being disturbed, if they are.
+    sleep(CALM).await;
+    let gaps = bed.server.report().gaps_between(killed, bed.server.now());
+    let bound = TTL + Duration::from_secs(if led { 3 } else { 2 });
+    figure(format!("SIGKILL to the {part:?} node, led raft: {led}: {gaps}; allowed {} ms", bound.as_millis()));
+    assert!(gaps.longest <= bound, "{gaps}");
+
+    assert_eq!(bed.left_since(killed), victims, "only the dead node's feeds lost their reader");
+    let after = bed.flows().await;
+    for (id, flow) in before.iter().filter(|(id, _)| !victims.contains(*id)) {
+        assert_eq!((&flow.node, &flow.token), (&after[id].node, &after[id].token), "{id} was not to be touched");
+    }
+}
+
+async fn come_back(bed: &mut Bed, node: usize) {
+    let before = bed.even().await;
+    let fewest = fewest_moves(&counts_with(bed, &before, node));
+    let back = bed.server.now();
+    bed.start(node).await;
+    bed.even().await;
+    sleep(CALM).await;
+    let after = bed.even().await;
+    let name = bed.fleet.name(node).to_owned();
+    assert_moved_once(&before, &after, fewest, &name);
+    let moved = bed.of(&after, node);
+    let reopened: BTreeSet<String> = bed.left_since(back);
+    assert_eq!(reopened, moved, "only what moved changed its reader");
+    for flow in moved.iter().take(5) {
+        let history = bed.history(flow).await;
+        assert_eq!(history.last().map(|(_, node, why)| (node.as_str(), why.as_str())), Some((&*name, "balance")));
+    }
+    let gaps = bed.server.report().gaps_between(back, bed.server.now());
+    figure(format!("{name} is back: {fewest} flows moved, the minimum; {gaps}"));
+}
+
+/// How many flows each node has, the one that comes back (with none) included.
+fn counts_with(
+    bed: &mut Bed,
+    flows: &std::collections::BTreeMap<String, tenure_fleet::client::FlowInfo>,
+    back: usize,
+) -> Vec<usize> {
+    let mut counts = bed.counts(flows);
+    counts.push(bed.of(flows, back).len());
+    counts
+}

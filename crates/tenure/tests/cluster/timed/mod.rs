@@ -1,0 +1,7 @@
+//! Tests that measure failover times or load. `cargo xtask test` runs them one at a time, with nothing beside them.
+
+mod busy;
+mod demo;
+mod drain;
+mod failover;
+mod join;

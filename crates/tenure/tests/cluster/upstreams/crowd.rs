@@ -1,0 +1,142 @@
+//! Hundreds of flows to one host that counts connections.
+
+use std::{
+    collections::BTreeMap,
+    path::Path,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+use serde_json::{Value, json};
+use tenure_fleet::feeds::FeedPlan;
+use tenure_testbed::size::setting;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    sync::watch,
+    time::{sleep, timeout},
+};
+
+use super::host::{Peer, open};
+use crate::support::cluster::{Bed, PATIENCE, figure, until};
+
+/// Eight a second, and bursts of twenty.
+struct Bucket {
+    tokens: f64,
+    at: Instant,
+}
+
+impl Bucket {
+    fn lets_in(&mut self) -> bool {
+        let now = Instant::now();
+        self.tokens = (self.tokens + (now - self.at).as_secs_f64() * 8.0).min(20.0);
+        self.at = now;
+        let lets_in = self.tokens >= 1.0;
+        self.tokens -= f64::from(u8::from(lets_in));
+        lets_in
+    }
+}
+
+#[derive(Clone)]
+struct Host {
+    bucket: Arc<Mutex<Bucket>>,
+    /// Lets everybody in until then.
+    is_strict: Arc<AtomicBool>,
+    refused: Arc<AtomicU64>,
+    open: Arc<AtomicU64>,
+    /// Each change closes all connections.
+    closing: watch::Sender<()>,
+}
+
+impl Host {
+    async fn open() -> (u16, Host) {
+        let bucket = Arc::new(Mutex::new(Bucket { tokens: 20.0, at: Instant::now() }));
+        let closing = watch::Sender::new(());
+        let host = Host { bucket, is_strict: Arc::default(), refused: Arc::default(), open: Arc::default(), closing };
+        let held = host.clone();
+        let (port, _) = open(move |mut stream, _| {
+            let host = host.clone();
+            async move {
+                if host.is_strict.load(Ordering::Relaxed) && !host.bucket.lock().expect("nobody panicked").lets_in() {
+                    host.refused.fetch_add(1, Ordering::Relaxed);
+                    let _asked = stream.read(&mut [0; 1024]).await?;
+                    stream.write_all(b"HTTP/1.1 429 Too Many Requests\r\nContent-Length: 0\r\n\r\n").await?;
+                    return Ok(());
+                }
+                let (peer, mut closing) = (Peer::greet(stream, "/").await?, host.closing.subscribe());
+                host.open.fetch_add(1, Ordering::Relaxed);
+                closing.changed().await?;
+                host.open.fetch_sub(1, Ordering::Relaxed);
+                peer.leave().await
+            }
+        })
+        .await;
+        (port, held)
+    }
+
+    /// Closes all connections at once; says how many were refused until as many were back, and how long that took.
+    async fn close_all(&self, flows: u64) -> (u64, Duration) {
+        self.is_strict.store(true, Ordering::Relaxed);
+        let (start, refused) = (Instant::now(), self.refused.load(Ordering::Relaxed));
+        self.closing.send_replace(());
+        until("all have left", PATIENCE, || async { self.open.load(Ordering::Relaxed) < flows }).await;
+        self.all_open(flows).await;
+        (self.refused.load(Ordering::Relaxed) - refused, start.elapsed())
+    }
+
+    async fn all_open(&self, flows: u64) {
+        until("all are open", PATIENCE, || async { self.open.load(Ordering::Relaxed) == flows }).await;
+    }
+}
+
+/// Gives how many were refused, and how long it took until all were back.
+async fn come_back(limit: Option<&str>, dir: &Path) -> (u64, Duration) {
+    let flows = setting("TENURE_TEST_CROWD", 100) as u64;
+    let (port, host) = Host::open().await;
+    let config = dir.join(format!("{port}.toml"));
+    let limits: BTreeMap<&str, &str> = limit.into_iter().map(|limit| ("127.0.0.1", limit)).collect();
+    std::fs::write(&config, toml::to_string(&json!({ "connection-limits": limits })).expect("TOML")).expect("a file");
+    let mut bed = Bed::with_roles(&["server"], &FeedPlan::new(1)).await;
+    let node = bed.plan("worker");
+    bed.fleet.plan_mut(node).extra.extend(["--config".to_owned(), config.display().to_string()]);
+    bed.start(node).await;
+    let document = |n| {
+        json!({ "id": format!("f{n}"), "source": { "websocket": { "url": format!("ws://127.0.0.1:{port}") } },
+                "codec": { "lines": {} }, "sink": { "sqlite": { "path": dir.join(format!("{port}.db")), "table": "t" } } })
+    };
+    let documents: Vec<Value> = (0..flows).map(document).collect();
+    let applied = bed.api().apply(&documents).await.expect("the flows are applied");
+    assert_eq!(applied.applied, flows, "{:?}", applied.outcomes.first());
+    host.all_open(flows).await;
+    let api = bed.api();
+    // Those that wait say for what.
+    let told = async {
+        loop {
+            let flows = api.flows().await.unwrap_or_default();
+            if let Some(reason) = flows.into_values().filter_map(|flow| flow.reason).find(|why| why["code"] == "paced")
+            {
+                return reason;
+            }
+            sleep(Duration::from_millis(50)).await;
+        }
+    };
+    let told = timeout(PATIENCE, told);
+    let (back, told) = tokio::join!(host.close_all(flows), told);
+    let (refused, took) = back;
+    figure(format!(
+        "{flows} flows, limit {limit:?}: {refused} refused, all back after {took:.1?}; {}",
+        told.expect("a reason")
+    ));
+    back
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn flows_that_lost_their_host_at_once_come_back_at_its_pace() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (refused, took) = come_back(None, dir.path()).await;
+    assert!(refused < 40 && took < Duration::from_secs(50), "{refused} refused, back after {took:?}");
+    let (refused, took) = come_back(Some("8/s"), dir.path()).await;
+    assert!(refused == 0 && took < Duration::from_secs(50), "{refused} refused, back after {took:?}");
+}

@@ -1,0 +1,51 @@
+//! An upstream that hangs without closing.
+
+use std::{sync::atomic::Ordering, time::Duration};
+
+use serde_json::json;
+use tenure_fleet::feeds::FeedPlan;
+use tokio::time::Instant;
+
+use super::host::{Peer, open};
+use crate::support::cluster::{Bed, PATIENCE, figure, until};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_upstream_that_hangs_after_one_record_is_left_and_called_again() {
+    let (port, book) = open(|stream, book| async move {
+        let mut peer = Peer::greet(stream, "/").await?;
+        if let Some(n) = book.next(2) {
+            peer.say(json!({ "n": n })).await?;
+        }
+        peer.stay().await
+    })
+    .await;
+    let mut bed = Bed::new(1, 0, &FeedPlan::new(1)).await;
+    let document = json!({
+        "id": "hangs",
+        "source": { "websocket": { "url": format!("ws://127.0.0.1:{port}") } },
+        "codec": { "ndjson": { "position": "/n" } },
+        "sink": { "postgres": { "url": { "env": "PG_URL" }, "table": "hung",
+                                "columns": { "n": { "at": "/n", "type": "bigint" } } } },
+        "supervision": { "freshness": "1s", "reconnect": "5s" },
+    });
+    let applied = bed.api().apply(&[document]).await.expect("the flow is applied");
+    assert_eq!(applied.applied, 1, "{:?}", applied.outcomes);
+    let (api, database) = (bed.api(), bed.database().await);
+    let rows = async || {
+        let row = database.query_one("SELECT count(*) FROM hung", &[]).await;
+        row.map_or(0, |row| row.get::<_, i64>(0))
+    };
+    until("the first record is stored", PATIENCE, || async { rows().await == 1 }).await;
+    let start = Instant::now();
+    until("the flow says that it is quiet", PATIENCE, || async {
+        api.flow("hangs").await.is_ok_and(|flow| flow["reason"]["code"] == "quiet")
+    })
+    .await;
+    let flow = api.flow("hangs").await.expect("the flow");
+    figure(format!("meanwhile: {} {}", flow["state"], flow["reason"]));
+    assert_eq!(book.connections.load(Ordering::Relaxed), 1);
+    until("data flows again", PATIENCE, || async { rows().await == 2 }).await;
+    let after = start.elapsed();
+    figure(format!("data flows again {after:.1?} after the last record"));
+    assert!(after > Duration::from_secs(3), "the first connection had its time");
+}

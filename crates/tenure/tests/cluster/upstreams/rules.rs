@@ -1,0 +1,224 @@
+//! Five feeds by the rules that they publish. Where a rule is about hours or minutes, it is about moments here.
+
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::{Duration, Instant},
+};
+
+use futures_util::{SinkExt, StreamExt};
+use rustls::{
+    RootCertStore, ServerConfig,
+    pki_types::{CertificateDer, PrivateKeyDer},
+    server::WebPkiClientVerifier,
+};
+use serde_json::{Value, json};
+use tokio::{
+    io::{AsyncBufReadExt, AsyncRead, AsyncWriteExt, BufReader},
+    net::TcpStream,
+    time::{sleep, timeout},
+};
+use tokio_rustls::TlsAcceptor;
+use tokio_tungstenite::tungstenite::Message;
+
+use super::host::{Book, Over, Peer, rule};
+
+/// How many records each feed has.
+pub(crate) const RECORDS: u64 = 200;
+/// What the documents' secrets are.
+pub(crate) const SECRET: &str = "a \"quoted\" secret";
+/// So many records come on one connection of a feed that counts them. Then it closes.
+const VISIT: u64 = 60;
+const SOON: Duration = Duration::from_millis(5);
+
+/// Raw trades are for those who have logged in; whoever does not answer a test request is cut off.
+pub(crate) async fn deribit(stream: TcpStream, book: Arc<Book>) -> Result<(), Over> {
+    let mut peer = Peer::greet(stream, "/ws/api/v2").await?;
+    let mut asks = async |method: &str, result: Value| -> Result<Value, Over> {
+        let said = peer.json().await?;
+        rule(said["method"] == method && said["jsonrpc"] == "2.0", format!("{said} instead of {method}"))?;
+        peer.say(json!({ "jsonrpc": "2.0", "id": said["id"], "result": result, "usIn": 1, "usOut": 2 })).await?;
+        Ok(said["params"].clone())
+    };
+    let login = asks("public/auth", json!({ "access_token": "t", "expires_in": 900, "scope": "connection" })).await?;
+    rule(login["client_id"] == SECRET && login["client_secret"] == SECRET, "a wrong login")?;
+    asks("public/set_heartbeat", json!("ok")).await?;
+    let channel = json!(["trades.BTC-PERPETUAL.raw"]);
+    rule(asks("private/subscribe", channel.clone()).await?["channels"] == channel, "another channel")?;
+    for visit in 1.. {
+        let trade = |seq| {
+            json!({ "trade_seq": seq, "trade_id": format!("t{seq}"), "price": 64000.5, "amount": 10.0,
+                    "direction": "buy", "instrument_name": "BTC-PERPETUAL" })
+        };
+        let trades: Vec<Value> = (0..3).map_while(|_| book.next(RECORDS)).map(trade).collect();
+        if trades.is_empty() {
+            return peer.stay().await;
+        }
+        let params = json!({ "channel": "trades.BTC-PERPETUAL.raw", "data": trades });
+        peer.say(json!({ "jsonrpc": "2.0", "method": "subscription", "params": params })).await?;
+        if visit % 5 == 0 {
+            peer.say(json!({ "jsonrpc": "2.0", "method": "heartbeat", "params": { "type": "heartbeat" } })).await?;
+            peer.say(json!({ "jsonrpc": "2.0", "method": "heartbeat", "params": { "type": "test_request" } })).await?;
+            let answer = peer.json().await?;
+            rule(answer["method"] == "public/test", format!("{answer} instead of public/test"))?;
+            peer.say(json!({ "jsonrpc": "2.0", "id": answer["id"], "result": { "version": "1.2.26" } })).await?;
+        }
+        if visit * 3 >= VISIT {
+            return peer.leave().await;
+        }
+        sleep(SOON).await;
+    }
+    Ok(())
+}
+
+/// A connection on which the client says nothing for two minutes (here: seconds) is closed.
+pub(crate) async fn upbit(stream: TcpStream, book: Arc<Book>) -> Result<(), Over> {
+    let mut peer = Peer::greet(stream, "/websocket/v1").await?;
+    let asked = peer.json().await?;
+    rule(asked[0]["ticket"].is_string() && asked[1]["codes"] == json!(["SGD-BTC"]), format!("asked for {asked}"))?;
+    let (start, mut heard) = (Instant::now(), Instant::now());
+    // Long enough that a client which says nothing is found out.
+    while start.elapsed() < Duration::from_secs(3) || book.sent() == RECORDS {
+        match timeout(SOON * 4, peer.0.next()).await {
+            Ok(Some(Ok(Message::Text(text)))) => {
+                rule(text.as_str() == "PING", format!("said {text}"))?;
+                heard = Instant::now();
+                peer.say(json!({ "status": "UP" })).await?;
+            }
+            Ok(Some(Ok(Message::Ping(_)))) => heard = Instant::now(),
+            Ok(Some(Ok(_))) => (),
+            Ok(_) => return Ok(()),
+            Err(_) => rule(heard.elapsed() < Duration::from_secs(2), "said nothing for two minutes")?,
+        }
+        let Some(id) = book.next(RECORDS) else { continue };
+        let trade = json!({ "type": "trade", "code": "SGD-BTC", "trade_price": 81000.0, "trade_volume": 0.25,
+                            "ask_bid": "ASK", "sequential_id": id, "stream_type": "REALTIME" });
+        peer.0.send(Message::binary(trade.to_string())).await?;
+    }
+    peer.leave().await
+}
+
+/// Everything is an array. A second connection with the same key is one too many.
+pub(crate) async fn massive(stream: TcpStream, book: Arc<Book>) -> Result<(), Over> {
+    rule(book.readers.load(Ordering::Relaxed) <= 1, "a second connection")?;
+    let mut peer = Peer::greet(stream, "/stocks").await?;
+    let status = |status, message| json!([{ "ev": "status", "status": status, "message": message }]);
+    peer.say(status("connected", "Connected Successfully")).await?;
+    rule(peer.json().await? == json!({ "action": "auth", "params": SECRET }), "a wrong login")?;
+    peer.say(status("auth_success", "authenticated")).await?;
+    rule(peer.json().await? == json!({ "action": "subscribe", "params": "T.MSFT" }), "another subscription")?;
+    peer.say(status("success", "subscribed to: T.MSFT")).await?;
+    let mut left = VISIT;
+    for many in (1..6).cycle() {
+        let trade =
+            |seq| json!({ "ev": "T", "sym": "MSFT", "x": 4, "p": 114.125, "s": 100, "t": 1536036818784_u64, "q": seq });
+        let trades: Vec<Value> = (0..many).map_while(|_| book.next(RECORDS)).map(trade).collect();
+        left = left.saturating_sub(many);
+        match trades.is_empty() {
+            true => return peer.stay().await,
+            false => peer.say(Value::Array(trades)).await?,
+        }
+        if left == 0 {
+            return peer.leave().await;
+        }
+        sleep(SOON).await;
+    }
+    Ok(())
+}
+
+/// Pings come every 20 seconds and are answered within a minute, the client says little else, and every connection
+/// ends after 24 hours (here: one second).
+pub(crate) async fn binance(stream: TcpStream, book: Arc<Book>) -> Result<(), Over> {
+    rule(book.connections.load(Ordering::Relaxed) <= 300, "300 connections within five minutes")?;
+    let mut peer = Peer::greet(stream, "/ws/btcusdt@trade").await?;
+    let (start, mut asked) = (Instant::now(), None);
+    while start.elapsed() < Duration::from_secs(1) || book.sent() == RECORDS {
+        if asked.is_none() {
+            peer.0.send(Message::Ping("1735000000000".into())).await?;
+            asked = Some(Instant::now());
+        }
+        match timeout(SOON * 2, peer.0.next()).await {
+            Ok(Some(Ok(Message::Pong(payload)))) => {
+                rule(payload == "1735000000000".as_bytes(), "a pong for another ping")?;
+                asked = None;
+            }
+            Ok(Some(Ok(Message::Close(_))) | Some(Err(_)) | None) => return Ok(()),
+            Ok(Some(Ok(other))) => return Err(Over::Rule(format!("said {other:?}"))),
+            Err(_) => rule(asked.is_none_or(|at| at.elapsed() < Duration::from_secs(3)), "no pong")?,
+        }
+        let Some(id) = book.next(RECORDS) else { continue };
+        peer.say(
+            json!({ "e": "trade", "E": 1, "s": "BTCUSDT", "t": id, "p": "64000.01", "q": "0.00100000", "m": true }),
+        )
+        .await?;
+    }
+    peer.leave().await
+}
+
+/// Lines of JSON over TLS, for clients with a certificate that have logged in.
+pub(crate) async fn betfair(acceptor: TlsAcceptor, stream: TcpStream, book: Arc<Book>) -> Result<(), Over> {
+    let stream = acceptor.accept(stream).await.map_err(|error| Over::Rule(format!("TLS: {error}")))?;
+    let mut stream = BufReader::new(stream);
+    let line = |value: Value| format!("{value}\r\n");
+    let success =
+        |id: &Value| line(json!({ "op": "status", "id": id, "statusCode": "SUCCESS", "connectionClosed": false }));
+    stream.write_all(line(json!({ "op": "connection", "connectionId": "002-1" })).as_bytes()).await?;
+    let login = asked(&mut stream).await?;
+    let is_right = login["op"] == "authentication" && login["appKey"] == SECRET && login["session"] == SECRET;
+    rule(is_right, "a wrong login")?;
+    stream.write_all(success(&login["id"]).as_bytes()).await?;
+    let wanted = asked(&mut stream).await?;
+    rule(wanted["op"] == "marketSubscription" && wanted["marketFilter"].is_object(), format!("asked for {wanted}"))?;
+    stream.write_all(success(&wanted["id"]).as_bytes()).await?;
+    for number in 1..=VISIT {
+        let Some(id) = book.next(RECORDS) else { break };
+        let mut change = json!({ "op": "mcm", "id": 2, "clk": "AAA", "pt": id, "mc": [{ "id": "1.2", "rc": [] }] });
+        if number == 1 {
+            change["ct"] = json!("SUB_IMAGE");
+        }
+        let heartbeat = json!({ "op": "mcm", "id": 2, "clk": "AAA", "pt": 0, "ct": "HEARTBEAT" });
+        stream.write_all((line(change) + &line(heartbeat)).as_bytes()).await?;
+        stream.flush().await?;
+        sleep(SOON).await;
+    }
+    if book.sent() == RECORDS {
+        let _gone = stream.read_line(&mut String::new()).await;
+    }
+    Ok(stream.shutdown().await?)
+}
+
+/// The next line, which ends as the protocol has it.
+async fn asked(stream: &mut (impl AsyncBufReadExt + AsyncRead + Unpin)) -> Result<Value, Over> {
+    let mut line = String::new();
+    let read = timeout(Duration::from_secs(15), stream.read_line(&mut line)).await;
+    read.map_err(|_| Over::Rule("said nothing in time".to_owned()))??;
+    rule(line.ends_with("\r\n"), format!("{line:?} has no end"))?;
+    serde_json::from_str(&line).map_err(|error| Over::Rule(format!("said {line}: {error}")))
+}
+
+/// A server that asks for certificates, and in PEM: whom to trust, and a client's certificate with its key.
+pub(crate) fn with_certificates() -> (TlsAcceptor, String, String) {
+    let mut authority = rcgen::CertificateParams::new(Vec::new()).expect("parameters");
+    authority.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    let key = rcgen::KeyPair::generate().expect("a key");
+    let authority = rcgen::CertifiedIssuer::self_signed(authority, key).expect("an authority");
+    let issue = |name: &str| {
+        let key = rcgen::KeyPair::generate().expect("a key");
+        let params = rcgen::CertificateParams::new(vec![name.to_owned()]).expect("parameters");
+        (params.signed_by(&key, &authority).expect("a certificate"), key)
+    };
+    let ((server, server_key), (client, client_key)) = (issue("localhost"), issue("client"));
+    let mut roots = RootCertStore::empty();
+    roots.add(CertificateDer::from(authority.der().to_vec())).expect("an authority");
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let clients = WebPkiClientVerifier::builder_with_provider(roots.into(), Arc::clone(&provider)).build();
+    let config = ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .expect("versions")
+        .with_client_cert_verifier(clients.expect("a verifier"))
+        .with_single_cert(
+            vec![server.der().clone()],
+            PrivateKeyDer::try_from(server_key.serialize_der()).expect("a key"),
+        );
+    let acceptor = TlsAcceptor::from(Arc::new(config.expect("a server")));
+    (acceptor, authority.pem(), client.pem() + &client_key.serialize_pem())
+}

@@ -1,0 +1,54 @@
+//! Feeds of which nothing is stored, or not everything, though all seems well.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tenure_fleet::feeds::FeedPlan;
+use tokio::{io::AsyncWriteExt, time::sleep};
+
+use super::host::open;
+use crate::support::cluster::{Bed, PATIENCE, figure, until};
+
+/// What a feed says, over and over.
+type Says = fn(u64) -> String;
+
+const FEEDS: [(&str, Says, &str, &str); 4] = [
+    ("twice", |n| format!("{{\"n\":{n}}}\n{{\"n\":{n}}}\n"), "notice", "differs for each record"),
+    ("anew", |n| format!("{{\"n\":{}}}\n", if n < 9 { n } else { n % 5 }), "counts_anew", "numbering began anew"),
+    ("endless", |n| format!("{{\"n\":{n}}} "), "quiet", "one record that does not end"),
+    ("unwanted", |n| format!("{{\"n\":{n},\"type\":\"Trade\"}}\n"), "notice", "`where` has left out every record"),
+];
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_flow_that_stores_nothing_or_not_all_says_what_its_feed_does() {
+    let mut bed = Bed::new(1, 0, &FeedPlan::new(1)).await;
+    let mut documents: Vec<Value> = Vec::new();
+    for (id, says, ..) in FEEDS {
+        let (port, _) = open(move |mut stream, _| async move {
+            for n in 1.. {
+                stream.write_all(says(n).as_bytes()).await?;
+                sleep(Duration::from_millis(50)).await;
+            }
+            Ok(())
+        })
+        .await;
+        let wanted = if id == "unwanted" { json!({ "/type": "trade" }) } else { json!({}) };
+        documents.push(json!({
+            "id": id, "source": { "tcp": { "address": format!("127.0.0.1:{port}") } },
+            "codec": { "ndjson": { "position": { "at": "/n", "order": "increasing" }, "where": wanted } },
+            "sink": { "postgres": { "url": { "env": "PG_URL" }, "table": "told", "columns": { "n": "/n" } } },
+        }));
+    }
+    let applied = bed.api().apply(&documents).await.expect("the flows are applied");
+    assert_eq!(applied.applied, 4, "{:?}", applied.outcomes);
+    let api = bed.api();
+    for (id, _, code, words) in FEEDS {
+        let says = async || {
+            let flow = api.flow(id).await.unwrap_or_default();
+            let detail = flow["reason"]["detail"].as_str().unwrap_or_default().to_owned();
+            (flow["state"] == "running" && flow["reason"]["code"] == code && detail.contains(words)).then_some(detail)
+        };
+        until(&format!("{id} says why"), PATIENCE, || async { says().await.is_some() }).await;
+        figure(format!("{id}: {code}, {}", says().await.unwrap_or_default()));
+    }
+}

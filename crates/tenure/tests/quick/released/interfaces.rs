@@ -1,0 +1,231 @@
+//! The HTTP API and the schemas of flows and catalogs only grow.
+
+use serde_json::{Value, json};
+use tenure::api::openapi;
+use tenure_core::release::{LATER, Release};
+
+use super::growth::{breaks_of_api, breaks_of_schema, places};
+use crate::support::upgraded::fixtures;
+
+/// The releases whose interfaces are recorded, oldest first.
+const RELEASES: [&str; 2] = ["0.1.0", "0.2.0"];
+
+fn recorded(version: &str, file: &str) -> Value {
+    serde_json::from_slice(&std::fs::read(fixtures(version).join(file)).unwrap()).unwrap()
+}
+
+fn released_api() -> Value {
+    recorded("0.1.0", "openapi.json")
+}
+
+fn released_schema() -> Value {
+    recorded("0.1.0", "flow.schema.json")
+}
+
+#[test]
+fn a_client_of_any_release_can_use_this_api() {
+    for version in RELEASES {
+        let breaks = breaks_of_api(&recorded(version, "openapi.json"), &openapi::document());
+        assert!(breaks.is_empty(), "clients of release {version} lose this:\n{}", breaks.join("\n"));
+    }
+}
+
+#[test]
+fn a_flow_document_of_any_release_is_still_valid() {
+    for version in RELEASES {
+        let breaks = breaks_of_schema(&recorded(version, "flow.schema.json"), &openapi::flow_schema());
+        assert!(breaks.is_empty(), "flow documents for release {version} lose this:\n{}", breaks.join("\n"));
+    }
+}
+
+#[test]
+fn a_catalog_of_any_release_is_still_valid() {
+    // Catalogs came with 0.2.0.
+    for version in &RELEASES[1..] {
+        let breaks = breaks_of_schema(&recorded(version, "catalog.schema.json"), &openapi::catalog_schema());
+        assert!(breaks.is_empty(), "catalogs for release {version} lose this:\n{}", breaks.join("\n"));
+    }
+}
+
+/// A field that is missing from the table, or listed with too early a release, would stop flows on older nodes.
+#[test]
+fn every_new_field_of_flow_documents_is_listed_with_the_release_that_added_it() {
+    let now = places(&openapi::flow_schema());
+    let is_in = |place: &str, known: &str| {
+        place.strip_prefix(known).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
+    };
+    for version in RELEASES {
+        let before = places(&recorded(version, "flow.schema.json"));
+        let later = || LATER.iter().filter(|(_, since)| *since > Release::of(version));
+        let unknown: Vec<&String> =
+            now.difference(&before).filter(|place| !later().any(|(known, _)| is_in(place, known))).collect();
+        assert!(unknown.is_empty(), "tenure_core::release::LATER must list these as newer than {version}: {unknown:?}");
+        // A schema does not describe the contents of strings.
+        for (place, since) in later().filter(|(place, _)| !place.contains('~')) {
+            assert!(now.contains(*place) && !before.contains(*place), "{place} is listed for {since}, but is not new");
+        }
+    }
+}
+
+#[test]
+fn this_version_is_not_older_than_any_release_or_any_listed_field() {
+    let this = Release::of(env!("CARGO_PKG_VERSION"));
+    assert!(RELEASES.iter().all(|version| Release::of(version) <= this), "{this}");
+    assert!(LATER.iter().all(|(_, since)| *since <= this), "{this}");
+}
+
+/// Changes a copy of the released API by one thing and gives the breaks.
+fn api_with(change: impl FnOnce(&mut Value)) -> Vec<String> {
+    let mut latter = released_api();
+    change(&mut latter);
+    breaks_of_api(&released_api(), &latter)
+}
+
+fn schema_with(change: impl FnOnce(&mut Value)) -> Vec<String> {
+    let mut latter = released_schema();
+    change(&mut latter);
+    breaks_of_schema(&released_schema(), &latter)
+}
+
+fn at<'v>(document: &'v mut Value, place: &str) -> &'v mut Value {
+    document.pointer_mut(place).unwrap_or_else(|| panic!("{place} is nowhere"))
+}
+
+fn remove(document: &mut Value, place: &str) {
+    let (within, key) = place.rsplit_once('/').unwrap();
+    let removed = match at(document, within) {
+        Value::Object(map) => map.remove(&key.replace("~1", "/")).is_some(),
+        Value::Array(list) => {
+            let before = list.len();
+            list.retain(|item| item != key);
+            list.len() < before
+        }
+        _ => false,
+    };
+    assert!(removed, "{place} is nowhere");
+}
+
+#[test]
+fn nothing_is_broken_where_nothing_has_changed() {
+    assert_eq!((api_with(|_| ()), schema_with(|_| ())), (vec![], vec![]));
+}
+
+#[test]
+fn what_is_removed_is_named_by_its_place() {
+    for place in [
+        "/paths/~1v1~1plan/get",
+        "/paths/~1v1~1flows~1{id}/put/responses/412",
+        "/paths/~1v1~1flows/post/requestBody/content/application~1x-ndjson",
+        "/components/schemas/HolderView/properties/phase",
+        "/components/schemas/Flow.Sqlite/properties/table",
+    ] {
+        let breaks = api_with(|api| remove(api, place));
+        assert!(breaks.contains(&format!("{place}: is gone")), "{place}: {breaks:?}");
+    }
+    let breaks = schema_with(|schema| remove(schema, "/$defs/Tcp/properties/hello"));
+    assert_eq!(breaks, ["/$defs/Tcp/properties/hello: is gone"]);
+}
+
+#[test]
+fn each_of_several_object_variants_is_compared_with_its_own_successor() {
+    let former = recorded("0.2.0", "flow.schema.json");
+    assert_eq!(breaks_of_schema(&former, &former), [""; 0]);
+    let mut latter = former.clone();
+    remove(&mut latter, "/$defs/ParamColumn/properties/type");
+    assert!(breaks_of_schema(&former, &latter).contains(&"/$defs/ParamColumn/properties/type: is gone".to_owned()));
+}
+
+#[test]
+fn a_parameter_that_is_gone_or_new_and_demanded_is_named() {
+    let list = "/paths/~1v1~1flows/get";
+    let breaks = api_with(|api| {
+        at(api, &format!("{list}/parameters")).as_array_mut().unwrap().retain(|one| one["name"] != "cursor");
+    });
+    assert!(matches!(&breaks[..], [one] if one.starts_with(list) && one.ends_with("\"cursor\" is gone")), "{breaks:?}");
+    let add = |required: bool| {
+        move |api: &mut Value| {
+            let more = json!({ "name": "tenant", "in": "query", "required": required, "schema": { "type": "string" } });
+            at(api, &format!("{list}/parameters")).as_array_mut().unwrap().push(more);
+        }
+    };
+    assert_eq!(api_with(add(false)), [""; 0]);
+    assert_eq!(api_with(add(true)), [format!("{list}: the parameter \"tenant\" is demanded now")]);
+}
+
+#[test]
+fn a_changed_type_is_a_break_both_ways() {
+    let place = "/components/schemas/FlowLine/properties/generation";
+    let breaks = api_with(|api| *at(api, &format!("{place}/type")) = json!("string"));
+    assert_eq!(breaks, [format!("{place}: string is a new answer")]);
+    let breaks = api_with(|api| *at(api, &format!("{place}/type")) = json!(["integer", "null"]));
+    assert_eq!(breaks, [format!("{place}: null is a new answer")]);
+    let breaks = schema_with(|schema| *at(schema, "/$defs/Tcp/properties/tls/type") = json!("string"));
+    assert_eq!(breaks, ["/$defs/Tcp/properties/tls: boolean is not taken any more"]);
+}
+
+#[test]
+fn a_request_may_not_demand_more() {
+    let breaks = schema_with(|schema| {
+        at(schema, "/$defs/Tcp/properties")["port"] = json!({ "type": "integer" });
+        at(schema, "/$defs/Tcp/required").as_array_mut().unwrap().push(json!("port"));
+    });
+    assert_eq!(breaks, ["/$defs/Tcp: \"port\" is demanded now"]);
+    let breaks = schema_with(|schema| at(schema, "/$defs/Tcp/properties/address")["maxLength"] = json!(20));
+    assert_eq!(breaks, ["/$defs/Tcp/properties/address: maxLength 20 was null"]);
+    let order = "/$defs/OrderedPosition/properties/order";
+    let breaks = schema_with(|schema| *at(schema, &format!("{order}/default")) = json!("increasing"));
+    assert_eq!(breaks, [format!("{order}: its default was \"opaque\" and is \"increasing\"")]);
+}
+
+#[test]
+fn an_answer_may_not_leave_out_what_was_always_there() {
+    let breaks = api_with(|api| remove(api, "/components/schemas/FlowLine/required/desired"));
+    assert_eq!(breaks, ["/components/schemas/FlowLine/properties/desired: may be missing now"]);
+}
+
+#[test]
+fn a_value_of_an_enum_that_is_gone_is_named() {
+    let only = |word: &str| json!({ "const": word, "type": "string" });
+    let breaks = schema_with(|schema| *at(schema, "/$defs/Readers") = only("one"));
+    assert_eq!(breaks, ["/$defs/Readers/oneOf/1: \"many\" is not taken any more"]);
+    let breaks = schema_with(|schema| {
+        at(schema, "/$defs/Sink/oneOf").as_array_mut().unwrap().retain(|one| one["properties"]["stdout"].is_null());
+    });
+    assert_eq!(breaks, ["/$defs/Sink/oneOf/2: {stdout} is not taken any more"]);
+}
+
+/// The released command line reads states by a closed list.
+#[test]
+fn a_new_value_of_an_enum_is_taken_but_never_answered() {
+    let asked = schema_with(|schema| {
+        let more = json!({ "const": "few", "type": "string" });
+        at(schema, "/$defs/Readers/oneOf").as_array_mut().unwrap().push(more);
+    });
+    assert_eq!(asked, [""; 0]);
+    let states = "/components/schemas/StateView";
+    let answered = api_with(|api| *at(api, states) = json!({ "enum": ["running", "asleep"], "type": "string" }));
+    assert_eq!(answered, [format!("{states}: \"asleep\" is a new answer")]);
+}
+
+#[test]
+fn additions_pass() {
+    let breaks = api_with(|api| {
+        at(api, "/paths")["/v1/more"] = json!({ "get": { "responses": {} } });
+        at(api, "/paths/~1v1~1plan")["post"] = json!({ "responses": {} });
+        at(api, "/paths/~1v1~1plan/get/responses")["409"] = json!({});
+        for (schema, field) in [("FlowLine", "more"), ("Flow.Tcp", "more"), ("PlanView", "more")] {
+            at(api, &format!("/components/schemas/{schema}/properties"))[field] = json!({ "type": "string" });
+        }
+        let always = at(api, "/components/schemas/FlowLine/required");
+        always.as_array_mut().unwrap().push(json!("more"));
+    });
+    assert_eq!(breaks, [""; 0]);
+    let breaks = schema_with(|schema| {
+        let sinks = at(schema, "/$defs/Sink/oneOf").as_array_mut().unwrap();
+        let fields = json!({ "more": {} });
+        let more =
+            json!({ "properties": fields, "required": ["more"], "additionalProperties": false, "type": "object" });
+        sinks.push(more);
+    });
+    assert_eq!(breaks, [""; 0]);
+}

@@ -1,0 +1,120 @@
+//! The whole product on one machine: three nodes, a director, a catalog, a transfer, SQLite, and a killed node.
+
+use std::{collections::BTreeSet, fs, path::Path};
+
+use reqwest::Method;
+use serde_json::{Value, json};
+use tenure_fleet::{
+    balance::{count_sqlite, rows_sqlite},
+    client::Api,
+    documents::{self, TABLE},
+    feeds::{FeedPlan, FeedServer},
+    fleet::Fleet,
+    ports::Ports,
+};
+
+use crate::support::{
+    cluster::{PATIENCE, until},
+    federation::{Federation, TENURE},
+    partner::Partner,
+};
+
+/// The feeds that the catalog lists. One more feed is sent by the transfer.
+const LISTED: usize = 11;
+const TRANSFER: &str = "dps.transfer";
+
+/// Starts three servers that advertise to the director. Returns them with their signaling URLs.
+async fn start_nodes(dir: &Path, feeds: &FeedServer, director: &str) -> (Fleet, Vec<String>) {
+    let (mut fleet, mut ports) = (Fleet::new(Path::new(TENURE), dir).unwrap(), Ports::new().unwrap());
+    let mut signaling = Vec::new();
+    for number in 0..3 {
+        let (config, listen, feeds) = (dir.join(format!("{number}.toml")), ports.free().unwrap(), feeds.address());
+        let text = format!(
+            r#"
+            [dps]
+            listen = "{listen}"
+            reach = ["127.0.0.1/32"]
+            [dps.profile.feed-push.send]
+            source.tcp = {{ address = "{feeds}", hello = "SUBSCRIBE {{topic}} FROM {{position}}\n" }}
+            codec.ndjson.position = "/seq"
+            "#
+        );
+        fs::write(&config, text).unwrap();
+        let node = fleet.plan(&["--config", config.to_str().unwrap(), "--directors", director], &[]).unwrap();
+        fleet.start(node).unwrap();
+        fleet.ready(node, PATIENCE).await.unwrap();
+        signaling.push(format!("http://{listen}/dataflows"));
+    }
+    fleet.voters(3, PATIENCE).await.unwrap();
+    (fleet, signaling)
+}
+
+async fn apply_catalog(api: &Api, dir: &Path, feeds: &FeedServer) {
+    let list = dir.join("feeds.csv");
+    fs::write(&list, Vec::from_iter(["feed"].into_iter().chain(feeds.names().take(LISTED))).join("\n")).unwrap();
+    let mut template = documents::flow(feeds, 0, documents::Way::Tcp, &documents::sqlite(&dir.join("feeds.db")));
+    (template["id"], template["params"]["feed"]) = (json!("${feed}"), json!("${feed}"));
+    let catalog = json!({ "catalog": "feeds", "from": { "file": { "path": list } }, "flow": template });
+    api.call(Method::PUT, "/v1/catalogs/feeds", Some(("application/json", catalog.to_string()))).await.unwrap();
+}
+
+/// Waits until all flows run on exactly these nodes, and returns the flows of the node that holds the transfer.
+async fn running_on(fleet: &Fleet, nodes: &[usize]) -> (usize, Vec<String>) {
+    let names = BTreeSet::from_iter(nodes.iter().map(|node| fleet.name(*node).to_owned()));
+    let found = std::cell::OnceCell::new();
+    until(&format!("all flows run on {names:?}"), PATIENCE, async || {
+        let flows = fleet.api(nodes[0]).flows().await.unwrap_or_default();
+        let holders = Vec::from_iter(flows.values().filter(|it| it.state == "running").flat_map(|it| it.node.clone()));
+        holders.len() == LISTED + 1 && BTreeSet::from_iter(holders) == names && found.set(flows).is_ok()
+    })
+    .await;
+    let flows = found.into_inner().unwrap();
+    let holder = flows[TRANSFER].node.clone();
+    let held = flows.into_values().filter(|flow| flow.node == holder).map(|flow| flow.id).collect();
+    (fleet.number(&holder.unwrap()).unwrap(), held)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_killed_node_costs_a_catalog_and_a_transfer_no_record_and_the_director_finds_the_new_holders() {
+    let (dir, director) = (tempfile::tempdir().unwrap(), Federation::planned(1).started().await);
+    let (feeds, receiver) = (FeedServer::start(&FeedPlan::new(LISTED + 1)).unwrap(), Partner::at("127.0.0.1").await);
+    let (mut fleet, signaling) = start_nodes(dir.path(), &feeds, &director.urls[0]).await;
+    let (database, sent_feed) = (dir.path().join("feeds.db"), feeds.name(LISTED));
+    let signal = async |node: usize, path: &str, message: Value| {
+        let response = director.http.post(format!("{}/{path}", signaling[node])).json(&message).send().await.unwrap();
+        response.json::<Value>().await.unwrap()["state"].take()
+    };
+
+    apply_catalog(fleet.api(0), dir.path(), &feeds).await;
+    let start = json!({
+        "messageId": "1", "dataFlowId": "transfer", "profile": "feed-push", "participantId": "us", "counterPartyId": "them",
+        "agreementId": "ag-1", "datasetId": "a1", "metadata": { "topic": sent_feed },
+        "dataAddress": { "endpointType": "feed-push", "endpoint": format!("{}/data", receiver.url) },
+    });
+    assert_eq!(signal(1, "start", start).await, "STARTED");
+    let (victim, held) = running_on(&fleet, &[0, 1, 2]).await;
+    assert!(held.len() > 1, "the node holds flows of the catalog, too: {held:?}");
+    let redirect =
+        |fleet: &Fleet, node, flow: &str| format!("307 http://{}/v1/flows/{flow}", fleet.api(node).address());
+    director.all_say(&format!("/v1/locate/{TRANSFER}"), &redirect(&fleet, victim, TRANSFER)).await;
+    receiver.gets("data", 1).await;
+    until("rows are stored", PATIENCE, async || rows_sqlite(&database, TABLE) > Some(LISTED as u64)).await;
+
+    fleet.kill(victim).unwrap();
+    let survivors = fleet.awake();
+    let (successor, moved) = running_on(&fleet, &survivors).await;
+    for flow in moved {
+        director.all_say(&format!("/v1/locate/{flow}"), &redirect(&fleet, successor, &flow)).await;
+    }
+
+    feeds.stop_production();
+    let mut produced = feeds.produced();
+    let last = produced.remove(sent_feed).unwrap() as i64;
+    let balance = || count_sqlite(&database, TABLE, &produced).unwrap().balance();
+    until("every record is stored", PATIENCE, async || balance().lost == 0).await;
+    assert!(balance().is_even(), "each record is stored once: {}", balance());
+    until("the last record is posted", PATIENCE, async || receiver.numbers("data").contains(&last)).await;
+    // A transfer delivers at least once.
+    assert_eq!(BTreeSet::from_iter(receiver.numbers("data")), BTreeSet::from_iter(1..=last));
+    assert_eq!(signal(survivors[0], "transfer/terminate", json!({ "messageId": "2" })).await, "TERMINATED");
+}

@@ -1,0 +1,80 @@
+//! A web server that keeps what it is sent: a receiver of data, and a control plane's ear.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard},
+};
+
+use axum::{
+    Router,
+    extract::DefaultBodyLimit,
+    http::{HeaderMap, StatusCode, Uri},
+    serve::ListenerExt as _,
+};
+use serde_json::Value;
+use tokio::net::TcpListener;
+
+use super::cluster::{PATIENCE, until};
+
+pub(crate) struct Partner {
+    pub(crate) url: String,
+    book: Arc<Mutex<Book>>,
+}
+
+#[derive(Default)]
+pub(crate) struct Book {
+    pub(crate) connections: usize,
+    /// By path, without its first slash.
+    pub(crate) posts: BTreeMap<String, Vec<(HeaderMap, String)>>,
+    /// The next answers at a path, from the last to the first; then 200. Redirects lead to `elsewhere`.
+    pub(crate) answers: BTreeMap<String, Vec<u16>>,
+}
+
+impl Partner {
+    pub(crate) async fn at(host: &str) -> Partner {
+        Partner::on(TcpListener::bind((host, 0)).await.unwrap())
+    }
+
+    pub(crate) fn on(listener: TcpListener) -> Partner {
+        let partner = Partner { url: format!("http://{}", listener.local_addr().unwrap()), book: Arc::default() };
+        let (book, counted) = (Arc::clone(&partner.book), Arc::clone(&partner.book));
+        let take = move |uri: Uri, headers: HeaderMap, body: String| async move {
+            let (mut book, path) = (book.lock().unwrap(), &uri.path()[1..]);
+            book.posts.entry(path.to_owned()).or_default().push((headers, body));
+            (
+                StatusCode::from_u16(book.answers.get_mut(path).and_then(Vec::pop).unwrap_or(200)).unwrap(),
+                [("location", "/elsewhere")],
+            )
+        };
+        let listener = listener.tap_io(move |_| counted.lock().unwrap().connections += 1);
+        tokio::spawn(
+            axum::serve(listener, Router::new().fallback(take).layer(DefaultBodyLimit::disable())).into_future(),
+        );
+        partner
+    }
+
+    pub(crate) fn book(&self) -> MutexGuard<'_, Book> {
+        self.book.lock().unwrap()
+    }
+
+    pub(crate) fn posts(&self, path: &str) -> Vec<(HeaderMap, String)> {
+        self.book().posts.get(path).cloned().unwrap_or_default()
+    }
+
+    /// Waits for so many.
+    pub(crate) async fn gets(&self, path: &str, least: usize) -> Vec<(HeaderMap, String)> {
+        until(path, PATIENCE, async || self.book().posts.get(path).map_or(0, Vec::len) >= least).await;
+        self.posts(path)
+    }
+
+    pub(crate) fn bytes(&self, path: &str) -> usize {
+        self.book().posts.get(path).into_iter().flatten().map(|(_, body)| body.len()).sum()
+    }
+
+    /// The `seq` of each record, as they came.
+    pub(crate) fn numbers(&self, path: &str) -> Vec<i64> {
+        let number = |line: &str| serde_json::from_str::<Value>(line).unwrap()["seq"].as_i64().unwrap();
+        let posts = self.posts(path);
+        posts.iter().flat_map(|(_, body)| body.lines()).map(number).collect()
+    }
+}

@@ -1,0 +1,128 @@
+//! A cluster that is a data plane, and a control plane with the habits of EDC's.
+
+use std::{
+    path::PathBuf,
+    sync::atomic::{AtomicUsize, Ordering::Relaxed},
+    time::{Duration, Instant},
+};
+
+use serde_json::{Value, json};
+use tenure_fleet::{feeds::FeedPlan, ports::Ports};
+
+use super::{
+    cluster::{Bed, PATIENCE},
+    partner::Partner,
+};
+
+pub(crate) const SECRET_PATH: &str = "0123456789abcdef";
+
+pub(crate) struct ControlPlane {
+    /// Of each server: where it is signalled, and where it takes data.
+    pub(crate) urls: Vec<(String, String)>,
+    pub(crate) partner: Partner,
+    pub(crate) http: reqwest::Client,
+    messages: AtomicUsize,
+    _ports: Ports,
+}
+
+/// `feed-push` sends a feed of the feed server, or receives one; `count-push` counts to `last`, and ends.
+const PROFILES: &str = r#"
+[dps.profile.feed-push.send]
+source.tcp = { address = "FEEDS", hello = "SUBSCRIBE {topic} FROM {position}\n" }
+codec.ndjson.position = "/seq"
+[dps.profile.feed-push.receive]
+codec.ndjson.position = { at = "/seq", order = "increasing" }
+sink.postgres = { url.env = "PG_URL", table = "trades", columns = { feed = "/feed", seq = { at = "/seq", type = "bigint" }, agreement.param = "agreement" } }
+[dps.profile.count-push.send]
+source = { exec = { name = "count", hello = "{position|0} {last}\n" }, finite = true }
+codec.ndjson.position = "/seq"
+[dps.profile."https://w3id.org/dspace-sig/profile/http-push".send]
+source.tcp = { address = "FEEDS", hello = "SUBSCRIBE {topic} FROM {position}\n" }
+codec.ndjson.position = "/seq"
+[exec.count]
+command = ["/bin/sh", "-c", 'read at last; seq $((at + 1)) $last | sed "s/.*/{\"seq\":&}/"']
+"#;
+
+/// Unless `is_registered`, notifications go where messages say.
+pub(crate) async fn data_plane(roles: &[&str], feeds: &FeedPlan, is_registered: bool) -> (Bed, ControlPlane) {
+    let nodes = Vec::from_iter(roles.iter().map(|role| (*role, env!("CARGO_BIN_EXE_tenure").into())));
+    data_plane_of(&nodes, feeds, is_registered).await
+}
+
+/// The same with the role and the binary of each node.
+pub(crate) async fn data_plane_of(
+    nodes: &[(&str, PathBuf)],
+    feeds: &FeedPlan,
+    is_registered: bool,
+) -> (Bed, ControlPlane) {
+    let (mut bed, mut ports, mut urls) = (Bed::with_roles(&[], feeds).await, Ports::new().unwrap(), Vec::new());
+    let partner = Partner::at("127.0.0.1").await;
+    for (role, program) in nodes {
+        let (node, listen, data) = (bed.plan(role), ports.free().unwrap(), ports.free().unwrap());
+        let registered = if is_registered { format!("control-plane = '{}'", partner.url) } else { String::new() };
+        let head = format!(
+            "[dps]\nlisten = '{listen}'\ndata = '{data}'\npath.value = '{SECRET_PATH}'\nreach = ['127.0.0.1/32', '{}/32']\n{registered}",
+            data.ip()
+        );
+        let file = bed.fleet.dir().join(format!("{node}.toml"));
+        std::fs::write(&file, head + &PROFILES.replace("FEEDS", &bed.server.address().to_string())).unwrap();
+        bed.fleet.plan_mut(node).extra.extend(["--config".to_owned(), file.display().to_string()]);
+        bed.fleet.plan_mut(node).program = program.clone();
+        bed.start(node).await;
+        urls.extend(
+            (*role != "worker").then(|| (format!("http://{listen}/{SECRET_PATH}/dataflows"), format!("http://{data}"))),
+        );
+    }
+    bed.fleet.voters(urls.len(), PATIENCE).await.unwrap();
+    let _or_is_there = rustls::crypto::ring::default_provider().install_default();
+    let http = reqwest::Client::builder().no_proxy().timeout(Duration::from_secs(30)).build().unwrap();
+    (bed, ControlPlane { urls, partner, http, messages: AtomicUsize::new(0), _ports: ports })
+}
+
+impl ControlPlane {
+    /// As RC4 writes it. The data goes to the partner, under the transfer's id.
+    pub(crate) fn start_message(&self, id: &str, topic: &str) -> Value {
+        let properties = json!([
+            { "@type": "EndpointProperty", "name": "https://w3id.org/edc/v0.0.1/ns/authorization", "value": "MARKER" },
+            { "name": "authType", "value": "bearer" },
+        ]);
+        json!({
+            "messageId": format!("first of {id}"), "dataFlowId": id, "profile": "feed-push", "participantId": "us",
+            "counterPartyId": "did:web:them.example", "dataspaceContext": "dataspace-protocol-http:2025-1",
+            "agreementId": "ag-1", "datasetId": "a1", "claims": {}, "labels": null, "ofALaterRelease": [1],
+            "metadata": { "https://w3id.org/edc/v0.0.1/ns/topic": topic, "last": 500 },
+            "dataAddress": { "endpointType": "feed-push", "endpoint": format!("{}/{id}", self.partner.url), "endpointProperties": properties },
+        })
+    }
+
+    /// Begins at that server. Every answer is final; without one, the next server is called.
+    pub(crate) async fn call(&self, first: usize, path: &str, message: &Value) -> (u16, Value) {
+        let start = Instant::now();
+        for (url, _) in
+            self.urls.iter().cycle().skip(first % self.urls.len()).take_while(|_| start.elapsed() < PATIENCE)
+        {
+            let url = format!("{url}/{path}");
+            let request =
+                if path.ends_with("/status") { self.http.get(url) } else { self.http.post(url).json(message) };
+            if let Ok(answer) = request.send().await
+                && let (status, Ok(body)) = (answer.status().as_u16(), answer.json().await)
+            {
+                return (status, body);
+            }
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        panic!("nobody answers {path}");
+    }
+
+    pub(crate) async fn ok(&self, first: usize, path: &str, message: &Value) -> Value {
+        let (status, answer) = self.call(first, path, message).await;
+        assert_eq!(status, 200, "{path}: {answer}");
+        answer
+    }
+
+    /// Sends a new message that says nothing more. Gives the state that it is answered with.
+    pub(crate) async fn tell(&self, first: usize, id: &str, verb: &str) -> Value {
+        let message = json!({ "messageId": self.messages.fetch_add(1, Relaxed).to_string() });
+        self.ok(first, &format!("{id}/{verb}"), &message).await["state"].take()
+    }
+}

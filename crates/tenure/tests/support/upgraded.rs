@@ -1,0 +1,201 @@
+//! A node of this release, started on what release 0.2.0 stored. `released/0.2.0/README.md` describes the fixtures.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+    time::Instant,
+};
+
+use reqwest::Method;
+use rusqlite::{Connection, OpenFlags};
+use serde_json::{Value, json};
+use tenure::identity::http;
+use tenure_fleet::{client::Api, fleet::Fleet};
+use tokio::net::TcpListener;
+
+use super::{
+    cluster::{PATIENCE, until},
+    partner::Partner,
+};
+
+/// The last record of each feed when the fixtures were recorded.
+pub(crate) const THEN: i64 = 40;
+/// The last record of each feed after the upgrade.
+pub(crate) const NOW: i64 = 60;
+
+const RECEIVER: &str = "127.20.0.1:9099";
+const SIGNALING: &str = "http://127.20.0.1:9074/dataflows";
+
+/// The directory with the fixtures of a release.
+pub(crate) fn fixtures(version: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(version)
+}
+
+/// Unpacks an archive of a release into a new directory, beside a `tenure.toml` whose feeds go up to [`NOW`].
+pub(crate) fn unpack(version: &str, archive: &str) -> tempfile::TempDir {
+    let (files, dir) = (fixtures(version), tempfile::tempdir().expect("a directory"));
+    let unpacked = Command::new("tar").arg("-xzf").arg(files.join(archive)).arg("-C").arg(dir.path()).status();
+    assert!(unpacked.expect("tar is installed").success());
+    let config = fs::read_to_string(files.join("tenure.toml")).expect("the configuration");
+    let longer = config.replace(&format!("-lt {THEN} "), &format!("-lt {NOW} "));
+    assert_ne!(config, longer);
+    fs::write(dir.path().join("tenure.toml"), longer).expect("the configuration is written");
+    dir
+}
+
+/// Starts node `n1` in an unpacked directory and waits until it is ready.
+pub(crate) async fn start_in(dir: &Path, env: &[(String, String)]) -> Fleet {
+    let mut fleet = Fleet::new(Path::new(env!("CARGO_BIN_EXE_tenure")), dir).expect("a fleet");
+    let node = fleet.plan(&[], env).expect("a plan");
+    fleet.plan_mut(node).dir = Some(dir.to_owned());
+    fleet.start(node).expect("the node starts");
+    fleet.ready(node, PATIENCE).await.expect("the node is ready");
+    fleet
+}
+
+/// Checks that the node has exactly the flows in `flows.ndjson`, with the same documents, states and history.
+pub(crate) async fn assert_same_flows(api: &Api, dir: &Path) {
+    let recorded = fs::read_to_string(dir.join("flows.ndjson")).expect("the recorded flows");
+    let recorded: Vec<Value> = recorded.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
+    assert_eq!(api.flows().await.expect("the flows").len(), recorded.len());
+    for then in &recorded {
+        let id = then["id"].as_str().expect("an id");
+        until(&format!("{id} is {}", then["state"]), PATIENCE, || async {
+            api.flow(id).await.is_ok_and(|now| now["state"] == then["state"])
+        })
+        .await;
+        let now = api.flow(id).await.expect("the flow");
+        for field in ["desired", "generation", "labels", "spec", "catalog", "transfer"] {
+            assert_eq!(now[field], then[field], "{field} of {id}");
+        }
+        // The times of moves are kept in memory only.
+        let stored = |one: &Value| ["epoch", "node", "why"].map(|field| one[field].clone());
+        let past = |flow: &Value| Vec::from_iter(flow["past"].as_array().expect("a history").iter().map(stored));
+        assert!(past(&now).starts_with(&past(then)), "{id} lost its history: {now}");
+    }
+}
+
+/// A table's number of rows, number of distinct `seq` values, and greatest `seq`; zeros if the table is missing.
+pub(crate) fn rows(dir: &Path, table: &str) -> (i64, i64, i64) {
+    let sql = format!("SELECT count(*), count(DISTINCT seq), max(seq) FROM {table}");
+    sink(dir).query_row(&sql, [], |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?))).unwrap_or_default()
+}
+
+/// Waits for record [`NOW`] in a table, and checks that every record is there once.
+pub(crate) async fn assert_complete(dir: &Path, table: &str) {
+    until(&format!("{table} has record {NOW}"), PATIENCE, async || rows(dir, table).2 == NOW).await;
+    assert_eq!(rows(dir, table), (NOW, NOW, NOW), "{table} has each record once");
+}
+
+fn sink(dir: &Path) -> Connection {
+    Connection::open_with_flags(dir.join("feeds.db"), OpenFlags::SQLITE_OPEN_READ_ONLY).expect("the sink")
+}
+
+pub(crate) async fn get(api: &Api, path: &str) -> Value {
+    serde_json::from_str(&api.call(Method::GET, path, None).await.expect("a response")).expect("JSON")
+}
+
+/// The node, and the receiver of its HTTP sinks.
+pub(crate) struct Upgraded {
+    pub(crate) fleet: Fleet,
+    receiver: Partner,
+    http: reqwest::Client,
+    dir: tempfile::TempDir,
+}
+
+impl Upgraded {
+    /// Starts the node in a directory from [`unpack`]. The catalog's file is missing there, so the flows and their
+    /// secrets can only come from the store.
+    pub(crate) async fn start(dir: tempfile::TempDir, env: &[(String, String)]) -> Upgraded {
+        // The addresses are fixed. Binding this one first makes it a lock on the others, for tests that run at once.
+        let start = Instant::now();
+        let listener = loop {
+            match TcpListener::bind(RECEIVER).await {
+                Ok(listener) => break listener,
+                Err(error) => assert!(start.elapsed() < PATIENCE, "cannot listen on {RECEIVER}: {error}"),
+            }
+            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+        };
+        let receiver = Partner::on(listener);
+        let http = http::plain().timeout(PATIENCE).build().expect("a client");
+        Upgraded { fleet: start_in(dir.path(), env).await, receiver, http, dir }
+    }
+
+    /// Checks that everything in the store is intact, and that each flow continues where it stopped.
+    pub(crate) async fn assert_everything_continues(&self) {
+        assert_same_flows(self.fleet.api(0), self.dir.path()).await;
+        self.assert_stored_with_key("sealed").await;
+        self.assert_posted("posted", "key-of-posted").await;
+        self.assert_transfers_continue().await;
+        self.assert_catalog_continues().await;
+    }
+
+    async fn assert_catalog_continues(&self) {
+        let (api, dir) = (self.fleet.api(0), self.dir.path());
+        assert_eq!(get(api, "/v1/catalogs/customers").await["spec"], self.recorded("catalog.json")["spec"]);
+        self.assert_stored_with_key("acme").await;
+
+        let generation = async || api.flow("c.acme").await.expect("the flow")["generation"].take();
+        let before = generation().await;
+        let list = "id,api_key\nacme,key-of-acme\nglobex,key-of-globex\ninitech,key-of-initech\n";
+        fs::write(dir.join("customers.new"), list).expect("the list is written");
+        fs::rename(dir.join("customers.new"), dir.join("customers.csv")).expect("the list is renamed");
+        self.assert_stored_with_key("initech").await;
+        assert_eq!(generation().await, before, "an unchanged row does not change its flow");
+
+        assert_eq!(rows(dir, "globex"), (THEN, THEN, THEN), "the flow is still suspended");
+        api.tell("c.globex", "resume").await.expect("the flow resumes");
+        self.assert_stored_with_key("globex").await;
+    }
+
+    async fn assert_transfers_continue(&self) {
+        self.assert_posted("started", "Bearer key-of-started").await;
+        assert_eq!(self.signal("start", &self.recorded("started.json")).await, "STARTED", "a repeated request");
+
+        assert_eq!(self.receiver.numbers("suspended"), [0; 0]);
+        assert_eq!(self.signal("suspended/resume", &json!({ "messageId": "third" })).await, "STARTED");
+        self.assert_posted("suspended", "Bearer key-of-suspended").await;
+
+        let status = self.http.get(format!("{SIGNALING}/terminated/status")).send().await.expect("a response");
+        assert_eq!(status.json::<Value>().await.expect("JSON")["state"], "TERMINATED");
+        assert_eq!(self.receiver.numbers("terminated"), [0; 0]);
+
+        // The provider still has the token that 0.2.0 issued, and sends its last ten records again.
+        let address = self.recorded("prepared.json")["dataAddress"].take();
+        let text = |value: &Value| value.as_str().expect("a string").to_owned();
+        let records: String = (THEN - 9..=NOW).map(|seq| format!("{{\"seq\":{seq}}}\n")).collect();
+        let request = self.http.post(text(&address["endpoint"])).body(records);
+        let response = request.bearer_auth(text(&address["endpointProperties"][0]["value"])).send().await;
+        assert_eq!(response.expect("a response").status(), 204);
+        assert_complete(self.dir.path(), "received").await;
+    }
+
+    /// Checks that a table is complete, and that its feed was given the flow's sealed key.
+    async fn assert_stored_with_key(&self, table: &str) {
+        assert_complete(self.dir.path(), table).await;
+        let sql = format!("SELECT group_concat(DISTINCT key) FROM {table}");
+        let keys: String = sink(self.dir.path()).query_row(&sql, [], |row| row.get(0)).expect("the keys");
+        assert_eq!(keys, format!("key-of-{table}"));
+    }
+
+    /// Checks that an HTTP sink resumes from its checkpoint, with its sealed header.
+    async fn assert_posted(&self, path: &str, authorization: &str) {
+        until(&format!("/{path} has record {NOW}"), PATIENCE, async || self.receiver.numbers(path).contains(&NOW))
+            .await;
+        assert_eq!(self.receiver.numbers(path), Vec::from_iter(THEN + 1..=NOW), "/{path}");
+        assert_eq!(self.receiver.posts(path)[0].0["authorization"], authorization);
+    }
+
+    /// Sends a control plane's request, and returns the state in the response.
+    async fn signal(&self, path: &str, message: &Value) -> Value {
+        let response = self.http.post(format!("{SIGNALING}/{path}")).json(message).send().await.expect("a response");
+        let (status, mut body) = (response.status(), response.json::<Value>().await.expect("JSON"));
+        assert_eq!(status, 200, "{path}: {body}");
+        body["state"].take()
+    }
+
+    fn recorded(&self, file: &str) -> Value {
+        serde_json::from_slice(&fs::read(self.dir.path().join(file)).expect("a recorded file")).expect("JSON")
+    }
+}

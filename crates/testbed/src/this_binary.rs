@@ -1,0 +1,53 @@
+//! Runs a test of the current test binary in a child process.
+
+use std::{env, process::Command, thread};
+
+/// Set in a child process that [`alone`] started.
+const IS_CHILD: &str = "TENURE_TEST_ALONE";
+
+/// A command that runs one test, even an ignored one. Pass the caller's `module_path!()` and the test function's name.
+///
+/// # Panics
+/// If the path of the current binary is unknown.
+pub fn test(module_path: &str, function: &str) -> Command {
+    // Test names leave out the crate's name.
+    let name: Vec<&str> = module_path.split("::").skip(1).chain([function]).collect();
+    named(&name.join("::"))
+}
+
+/// Runs the body of the current test in a process of its own, for tests that change or measure the whole process.
+///
+/// # Panics
+/// If the body panics, or if the caller is not a test.
+pub fn alone(body: impl FnOnce()) {
+    if env::var_os(IS_CHILD).is_some() {
+        return body();
+    }
+    // The test harness names each test's thread after the test.
+    let thread = thread::current();
+    let output = named(thread.name().expect("a test's thread")).env(IS_CHILD, "1").output().expect("the test starts");
+    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    assert!(output.status.success() && stdout.contains(" 1 passed;"), "{stdout}{stderr}");
+    print!("{stdout}");
+}
+
+fn named(test: &str) -> Command {
+    let mut command = Command::new(env::current_exe().expect("the path of this test binary"));
+    command.args([test, "--exact", "--include-ignored", "--nocapture"]);
+    command
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[should_panic(expected = "raised in the child")]
+    fn a_failure_in_the_child_fails_the_test() {
+        alone(|| {
+            // The child expects this panic too, so it has to fail in another way.
+            eprintln!("raised in the child");
+            std::process::exit(1);
+        });
+    }
+}

@@ -1,0 +1,3 @@
+//! The servers that the testbed starts. Part of `cargo xtask test`.
+
+mod dynamodb;

@@ -1,0 +1,4 @@
+//! The journal store's simulator. Part of `cargo xtask test`.
+
+mod determinism;
+mod seeds;

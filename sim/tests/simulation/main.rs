@@ -1,0 +1,5 @@
+//! The simulator. Part of `cargo xtask test`.
+
+mod database;
+mod outage;
+mod seeds;
