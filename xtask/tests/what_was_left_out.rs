@@ -1,0 +1,17 @@
+//! Ends a plain `cargo test` by saying what it did not run. This is a notice, not a test. Cargo runs it last because it
+//! sorts by package and then by binary.
+
+fn main() {
+    // Arguments mean a filter or a listing, and then the notice would be noise.
+    if std::env::args().skip(1).any(|argument| !["-q", "--quiet"].contains(&argument.as_str())) {
+        return;
+    }
+    println!(
+        "`cargo test` ran the quick tier, which needs only Rust and a C compiler. It left out:
+
+  cargo xtask test        real database servers, the slower process tests, the browser, release 0.2.0,
+                          the `mongodb` feature, the simulators and the fuzz corpus
+  cargo xtask ci --long   also the full sizes, release 0.1.0, thousands of seeds and the deliberate bugs
+"
+    );
+}
