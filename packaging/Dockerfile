@@ -6,6 +6,7 @@ RUN apt-get update \
     && rm -rf /var/lib/apt/lists/* \
     && install -d -o 7070 -g 7070 -m 700 /var/lib/tenure
 COPY tenure /usr/local/bin/
+COPY LICENSE THIRD-PARTY-NOTICES /usr/share/doc/tenure/
 # A program that was built on a newer system than this one does not start here.
 RUN tenure --version
 USER 7070:7070

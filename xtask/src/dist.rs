@@ -7,7 +7,11 @@ use std::{
     process,
 };
 
-use crate::steps::{Failed, command, root, run, run_with};
+use crate::{
+    notices,
+    steps::{self, Failed, output, root, run, run_with},
+    tiers,
+};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const OUT: &str = "target/dist";
@@ -24,6 +28,9 @@ const COPIED: [&str; 6] = [
     "packaging/tenure.default",
 ];
 
+/// The licences of the libraries in the program.
+const NOTICES: &str = "THIRD-PARTY-NOTICES";
+
 /// What the program writes for it.
 const TOLD: [(&str, &[&str]); 4] = [
     ("tenure.1", &["man"]),
@@ -33,12 +40,13 @@ const TOLD: [(&str, &[&str]); 4] = [
 ];
 
 /// Where that belongs on Debian, and who may read it: settings may hold secrets.
-const INSTALLED: [(&str, &str, &str); 8] = [
+const INSTALLED: [(&str, &str, &str); 9] = [
     ("tenure", "755", "usr/bin/tenure"),
     ("tenure.service", "644", "usr/lib/systemd/system/tenure.service"),
     ("tenure.default", "600", "etc/default/tenure"),
     ("tenure.1", "644", "usr/share/man/man1/tenure.1"),
     ("CHANGELOG.md", "644", "usr/share/doc/tenure/changelog"),
+    (NOTICES, "644", "usr/share/doc/tenure/THIRD-PARTY-NOTICES"),
     ("completions/tenure.bash", "644", "usr/share/bash-completion/completions/tenure"),
     ("completions/_tenure", "644", "usr/share/zsh/vendor-completions/_tenure"),
     ("completions/tenure.fish", "644", "usr/share/fish/vendor_completions.d/tenure.fish"),
@@ -63,11 +71,12 @@ pub(crate) enum Program {
 }
 
 impl Program {
-    fn file(&self) -> &'static str {
-        match self {
-            Program::Release => "target/release/tenure",
-            Program::Tested => "target/debug/tenure",
-        }
+    fn file(&self) -> String {
+        let profile = match self {
+            Program::Release => "release",
+            Program::Tested => tiers::PROFILE,
+        };
+        format!("{}/tenure", steps::target_dir(profile))
     }
 
     /// What packs the tarball, and how the Debian package is packed: small for people, quickly for a trial.
@@ -82,18 +91,18 @@ impl Program {
 /// Makes them in `target/dist` and tries them. CI takes the program that its tests have made, and builds none.
 pub(crate) fn dist(program: &Program) -> Result<(), Failed> {
     if let Program::Release = program {
-        run("program", "cargo", &["build", "--release", "--locked", "--features", "mongodb"])?;
+        run("program", "cargo", &["build", "--release", "--locked", "-p", "tenure", "--all-features"])?;
     }
     let name = format!("tenure-{VERSION}-{}-{}", consts::ARCH, consts::OS);
     let files = format!("{OUT}/{name}");
-    gather(program.file(), &files)?;
+    gather(&program.file(), &files)?;
     // The same commit makes the same files, whenever that is.
-    let time = ask(root(), "git", &["log", "-1", "--format=%ct"])?;
+    let time = output(root(), "git", &["log", "-1", "--format=%ct"])?;
     let (gzip, compression) = program.packing();
     let tarball = tarball(&name, &time, gzip)?;
     let package = debian_package(&files, &time, compression)?;
-    attempt(&["tar", "-xzf", &tarball, "-C"], &format!("{name}/tenure"))?;
-    attempt(&["dpkg-deb", "-x", &package], "usr/bin/tenure")?;
+    attempt(&["tar", "-xzf", &tarball, "-C"], &format!("{name}/tenure"), &format!("{name}/{NOTICES}"))?;
+    attempt(&["dpkg-deb", "-x", &package], "usr/bin/tenure", &format!("usr/share/doc/tenure/{NOTICES}"))?;
     println!();
     for made in [&tarball, &package] {
         let bytes = fs::metadata(Path::new(root()).join(made)).map_err(|error| failed(made, &error))?.len();
@@ -113,10 +122,10 @@ fn gather(program: &str, files: &str) -> Result<(), Failed> {
         fs::copy(Path::new(root()).join(from), files.join(name)).map_err(|error| failed(from, &error))?;
     }
     for (name, words) in TOLD {
-        let text = ask(root(), &format!("{}/{program}", root()), words)?;
+        let text = output(root(), program, words)?;
         fs::write(files.join(name), text + "\n").map_err(|error| failed(name, &error))?;
     }
-    Ok(())
+    fs::write(files.join(NOTICES), notices::text()?).map_err(|error| failed(NOTICES, &error))
 }
 
 fn tarball(name: &str, time: &str, gzip: &str) -> Result<String, Failed> {
@@ -131,18 +140,19 @@ fn tarball(name: &str, time: &str, gzip: &str) -> Result<String, Failed> {
 fn debian_package(files: &str, time: &str, compression: &str) -> Result<String, Failed> {
     for (from, table) in [(files, &INSTALLED[..]), ("packaging/debian", &CONTROL)] {
         for (name, mode, place) in table {
-            ask(root(), "install", &["-D", "-m", mode, &format!("{from}/{name}"), &format!("{STAGE}/{place}")])?;
+            output(root(), "install", &["-D", "-m", mode, &format!("{from}/{name}"), &format!("{STAGE}/{place}")])?;
         }
     }
     for long in ["man/man1/tenure.1", "doc/tenure/changelog"] {
-        ask(root(), "gzip", &["-9n", &format!("{STAGE}/usr/share/{long}")])?;
+        output(root(), "gzip", &["-9n", &format!("{STAGE}/usr/share/{long}")])?;
     }
-    let architecture = ask(root(), "dpkg", &["--print-architecture"])?;
-    let size = ask(root(), "du", &["-sk", "--apparent-size", STAGE])?;
+    let architecture = output(root(), "dpkg", &["--print-architecture"])?;
+    let size = output(root(), "du", &["-sk", "--apparent-size", STAGE])?;
     let control = Path::new(root()).join(STAGE).join("DEBIAN/control");
     let text = fs::read_to_string(&control).map_err(|error| failed(STAGE, &error))?;
     let text = text
-        .replace("{version}", VERSION)
+        // Debian sorts `0.3.0~rc1` before 0.3.0, and `0.3.0-rc1` after it.
+        .replace("{version}", &VERSION.replacen('-', "~", 1))
         .replace("{architecture}", &architecture)
         .replace("{kibibytes}", size.split_whitespace().next().unwrap_or("0"))
         .replace("{glibc}", &glibc(files)?);
@@ -163,15 +173,16 @@ fn glibc(files: &str) -> Result<String, Failed> {
     newest.map(|minor| format!("2.{minor}")).ok_or_else(|| Failed(format!("{program} names no version of glibc")))
 }
 
-/// Unpacks it far from the sources, and has the program in it do the main job.
-fn attempt(unpack: &[&str], program: &str) -> Result<(), Failed> {
+/// Unpacks a package away from the sources, checks that it has the notices, and runs its demo.
+fn attempt(unpack: &[&str], program: &str, notices: &str) -> Result<(), Failed> {
     let place = env::temp_dir().join(format!("tenure-dist-{}", process::id()));
     let empty = place.join("empty");
     fs::create_dir_all(&empty).map_err(|error| failed("a directory for trying it", &error))?;
     let program = place.join(program).to_string_lossy().into_owned();
-    let done = ask(root(), unpack[0], &[&unpack[1..], &[&place.to_string_lossy()]].concat())
-        .and_then(|_| ask(&empty, &program, &["--version"]))
-        .and_then(|version| Ok((version, ask(&empty, &program, &["demo", "--seconds", "10"])?)));
+    let done = output(root(), unpack[0], &[&unpack[1..], &[&place.to_string_lossy()]].concat())
+        .and_then(|_| fs::metadata(place.join(notices)).map_err(|error| failed(notices, &error)))
+        .and_then(|_| output(&empty, &program, &["--version"]))
+        .and_then(|version| Ok((version, output(&empty, &program, &["demo", "--seconds", "10"])?)));
     fs::remove_dir_all(&place).map_err(|error| failed("the directory for trying it", &error))?;
     let (version, demo) = done?;
     if version != format!("tenure {VERSION}") {
@@ -192,7 +203,7 @@ fn image(files: &str) -> Result<(), Failed> {
     for (builder, format) in
         [("docker", &[][..]), ("podman", &["--format", "docker"]), ("buildah", &["--format", "docker"])]
     {
-        match ask(root(), builder, &["pull", base]) {
+        match output(root(), builder, &["pull", base]) {
             Ok(_) => {
                 run("image", builder, &[&["build"], format, &["-t", &tag, files]].concat())?;
                 println!("{tag}  is an image of {builder}");
@@ -205,18 +216,6 @@ fn image(files: &str) -> Result<(), Failed> {
         "\nNo image: nothing here can fetch {base}.\n{reasons}Where Docker runs, this builds it:\n  docker build -t {tag} {files}"
     );
     Ok(())
-}
-
-/// What a program says, without the last line break.
-fn ask(dir: impl AsRef<Path>, program: &str, args: &[&str]) -> Result<String, Failed> {
-    let line = format!("{program} {}", args.join(" "));
-    let output = command(program).args(args).current_dir(dir).output().map_err(|error| failed(&line, &error))?;
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim_end().to_owned();
-    if output.status.success() {
-        Ok(text(&output.stdout))
-    } else {
-        Err(Failed(format!("{line}: {}\n{}\n{}", output.status, text(&output.stdout), text(&output.stderr))))
-    }
 }
 
 fn failed(what: &str, error: &io::Error) -> Failed {
