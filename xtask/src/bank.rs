@@ -13,7 +13,10 @@ use std::{
     time::Instant,
 };
 
-use crate::steps::{self, Failed, root};
+use crate::{
+    steps::{self, Failed, root},
+    tiers::PROFILE,
+};
 
 /// A directory of patches, and the simulator that is to find them.
 struct Bank {
@@ -252,16 +255,15 @@ fn build(bank: &Bank, tree: &Path, scratch: &Path) -> Result<Result<PathBuf, Str
     let built = steps::command("cargo")
         .current_dir(tree)
         .env("CARGO_TARGET_DIR", &target)
-        .env("CARGO_PROFILE_DEV_DEBUG", "false")
-        .args(["build", "--quiet", "--locked", "-p", bank.package])
-        .args(UNOPTIMISED.map(|name| format!("--config=profile.dev.package.{name}.opt-level=0")))
+        .args(["build", "--quiet", "--locked", "--profile", PROFILE, "-p", bank.package])
+        .args(UNOPTIMISED.map(|name| format!("--config=profile.{PROFILE}.package.{name}.opt-level=0")))
         .output()
         .map_err(failed)?;
     if !built.status.success() {
         eprintln!("{}", String::from_utf8_lossy(&built.stderr));
         return Ok(Err(last_line(&built.stderr)));
     }
-    Ok(Ok(target.join("debug").join(bank.package)))
+    Ok(Ok(target.join(PROFILE).join(bank.package)))
 }
 
 fn run(bank: &Bank, program: &Path, seeds: Range<u64>) -> Result<Output, Failed> {

@@ -6,11 +6,12 @@ use std::{os::unix::process::CommandExt, process::ExitCode};
 use crate::{
     debian,
     steps::{self, Failed, root, run},
+    tiers,
 };
 
 /// What the run takes, with the word for its value if it has one. Looked at before anything is
 /// installed or built, so that a slip of the pen costs no minutes.
-const OPTIONS: [(&str, Option<&str>, &str); 13] = [
+const OPTIONS: [(&str, Option<&str>, &str); 14] = [
     ("--minutes", Some("N"), "how long faults are injected, 0.05 to 1440; 30"),
     ("--seed", Some("S"), "which faults, and when: the same seed draws the same ones; 1"),
     ("--engine", Some("E"), "which store the cluster keeps its truth in: embedded"),
@@ -23,6 +24,7 @@ const OPTIONS: [(&str, Option<&str>, &str); 13] = [
     ("--loopback", None, "share the loopback interface even where namespaces are permitted"),
     ("--program", Some("FILE"), "the program under test; the one that is built"),
     ("--out", Some("DIR"), "where the report is written; target/chaos"),
+    ("--install", None, "install missing Debian packages instead of only naming them"),
     ("--quiet", None, "print the report only"),
 ];
 const KEEP: (&str, Option<&str>, &str) = ("--keep", None, "keep data, logs and the database's account in any case");
@@ -54,7 +56,7 @@ fn build_and_become(words: &[String], debug: bool) -> Failed {
         return failed;
     }
     let profile = profile(debug);
-    let options = &words[usize::from(debug)..];
+    let options = Vec::from_iter(words[usize::from(debug)..].iter().filter(|word| *word != "--install").cloned());
     println!("\n--- chaos: {}", options.join(" "));
     let mut cargo = steps::command("cargo");
     cargo.args(["run", "--quiet", "--profile", profile, "--locked", "-p", "tenure-chaos", "--"]).args(options);
@@ -64,14 +66,14 @@ fn build_and_become(words: &[String], debug: bool) -> Failed {
 
 /// The program under test, too: it is looked for beside the one that runs it.
 pub(crate) fn build(debug: bool) -> Result<(), Failed> {
-    debian::ensure_packages()?;
-    steps::raise_open_files();
+    debian::require(debian::FOR_CHAOS)?;
+    steps::check_open_files_limit();
     let packages = ["-p", "tenure", "-p", "tenure-chaos"];
     run("build", "cargo", &[&["build", "--profile", profile(debug), "--locked"], &packages[..]].concat())
 }
 
 fn profile(debug: bool) -> &'static str {
-    if debug { "dev" } else { "release" }
+    if debug { tiers::PROFILE } else { "release" }
 }
 
 fn known() -> impl Iterator<Item = (&'static str, Option<&'static str>, &'static str)> {
@@ -106,7 +108,9 @@ fn asked(words: &[String]) -> Asked {
 
 fn help() -> String {
     let mut help = "cargo xtask chaos [--debug] [OPTION]...; chaos/README.md says more\n\n".to_owned();
-    help.push_str("  --debug                   before all others: use the debug build\n");
+    help.push_str(
+        "  --debug                   before all others: use the profile of the tests, with debug assertions\n",
+    );
     for (name, value, what) in known() {
         let left = format!("{name} {}", value.unwrap_or_default());
         help.push_str(&format!("  {left:<24}  {what}\n"));

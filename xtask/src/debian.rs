@@ -1,72 +1,92 @@
-//! What the tests need beside Rust: real servers, from Debian's packages.
+//! The Debian packages that the slower tests need. They are installed only with `--install`, or when `CI` is set.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-    process::Command,
-};
+use std::{env, fs, path::Path, process::Command};
 
 use crate::steps::{Failed, run_with};
 
-/// Makes sure that PostgreSQL's server and the like are there: installs them where that is allowed (root on a
-/// Debian machine), else says exactly what is missing.
-pub(crate) fn ensure_packages() -> Result<(), Failed> {
-    let mut missing = Vec::new();
-    if !has_postgres() {
-        missing.push("postgresql");
-    }
-    if !on_path("pgbouncer") && !Path::new("/usr/sbin/pgbouncer").exists() {
-        missing.push("pgbouncer");
-    }
-    if !on_path("cc") {
-        missing.push("gcc");
-    }
-    if !["chromium", "chromium-browser", "google-chrome"].into_iter().any(on_path) {
-        missing.push("chromium");
-    }
-    // Chaos gives each machine a network of its own. Only root may, and whoever may not goes on without.
-    missing.extend(["curl", "openssl", "python3"].into_iter().filter(|program| !on_path(program)));
-    if is_root() && !on_path("ip") {
-        missing.push("iproute2");
-    }
-    install(&missing)?;
-    if has_postgres() { Ok(()) } else { Err(Failed("postgresql was installed, and yet there is no initdb".to_owned())) }
-}
+/// A package, and the programs of which any one shows that it or an equivalent is installed.
+pub(crate) type Package = (&'static str, &'static [&'static str]);
 
-/// Makes sure that programs are there, each with its package.
-pub(crate) fn ensure_programs(programs: &[(&str, &str)]) -> Result<(), Failed> {
-    let missing: Vec<&str> =
-        programs.iter().filter(|(program, _)| !on_path(program)).map(|(_, package)| *package).collect();
-    install(&missing)
-}
+const POSTGRESQL: Package = ("postgresql", &["initdb"]);
+const COMPILER: Package = ("gcc", &["cc"]);
+/// For tests that make network namespaces.
+const IP: Package = ("iproute2", &["ip"]);
 
-fn install(missing: &[&str]) -> Result<(), Failed> {
-    if missing.is_empty() {
+/// What `cargo xtask chaos` needs.
+pub(crate) const FOR_CHAOS: &[Package] = &[POSTGRESQL, COMPILER, IP];
+/// What `cargo xtask test` needs.
+pub(crate) const FOR_TESTS: &[Package] = &[
+    POSTGRESQL,
+    COMPILER,
+    IP,
+    ("pgbouncer", &["pgbouncer"]),
+    ("chromium", &["chromium", "chromium-browser", "google-chrome"]),
+    ("curl", &["curl"]),
+    ("openssl", &["openssl"]),
+    ("python3", &["python3"]),
+];
+
+/// Fails with the names of the missing packages, unless it may install them.
+pub(crate) fn require(packages: &[Package]) -> Result<(), Failed> {
+    let names = missing(packages);
+    if names.is_empty() {
         return Ok(());
     }
-    let command = format!("apt-get install -y --no-install-recommends {}", missing.join(" "));
-    if !(is_root() && Path::new("/usr/bin/apt-get").exists()) {
-        return Err(Failed(format!("the tests need {}; run: sudo {command}", missing.join(" and "))));
+    let is_ci = env::var("CI").is_ok_and(|value| !["", "0", "false"].contains(&value.as_str()));
+    let may_install = is_ci || env::args().any(|argument| argument == "--install");
+    if !(may_install && on_path("apt-get")) {
+        return Err(Failed(how_to_install(&names)));
     }
-    println!("the tests need {}; installing", missing.join(" and "));
-    let quiet = [("DEBIAN_FRONTEND", "noninteractive")];
-    run_with("package lists", "apt-get", &["update", "-q"], &quiet)?;
-    let mut args = vec!["install", "-y", "-q", "--no-install-recommends"];
-    args.extend(missing);
-    run_with("packages", "apt-get", &args, &quiet)
+    apt_get("package lists", &["update", "-q"])?;
+    apt_get("packages", &[&["install", "-y", "-q", "--no-install-recommends"], &names[..]].concat())?;
+    match missing(packages).as_slice() {
+        [] => Ok(()),
+        still => Err(Failed(format!("installed {}, but still cannot find the programs", still.join(", ")))),
+    }
 }
 
-/// The tests start servers of their own; only the programs are wanted.
-fn has_postgres() -> bool {
-    let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
-    on_path("initdb") || versions.map(|v| v.path().join("bin/initdb")).any(|initdb: PathBuf| initdb.exists())
+fn how_to_install(names: &[&str]) -> String {
+    format!(
+        "missing packages: {}\nOn Debian or Ubuntu, add --install to this command, or run:\n  \
+         sudo apt-get install --no-install-recommends {}\nPlain `cargo test` needs none of them.",
+        names.join(", "),
+        names.join(" ")
+    )
+}
+
+fn missing(packages: &[Package]) -> Vec<&'static str> {
+    packages.iter().filter(|(_, programs)| !programs.iter().any(|it| is_installed(it))).map(|(name, _)| *name).collect()
+}
+
+/// Debian keeps server programs outside an ordinary user's `PATH`, and the tests look for them in the same places.
+fn is_installed(program: &str) -> bool {
+    let postgresql =
+        fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten().map(|it| it.path().join("bin"));
+    on_path(program) || postgresql.chain([Path::new("/usr/sbin").into()]).any(|dir| dir.join(program).exists())
+}
+
+fn apt_get(step: &str, arguments: &[&str]) -> Result<(), Failed> {
+    let line = [&["DEBIAN_FRONTEND=noninteractive", "apt-get"], arguments].concat();
+    run_with(step, if is_root() { "env" } else { "sudo" }, &line, &[])
 }
 
 pub(crate) fn on_path(program: &str) -> bool {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    std::env::split_paths(&path).any(|dir| dir.join(program).exists())
+    let path = env::var_os("PATH").unwrap_or_default();
+    env::split_paths(&path).any(|dir| dir.join(program).exists())
 }
 
 fn is_root() -> bool {
     Command::new("id").arg("-u").output().is_ok_and(|out| out.stdout.trim_ascii() == b"0")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_package_is_missing_if_none_of_its_programs_is_found() {
+        let names = missing(&[("a", &["no-such-program"]), ("b", &["no-such-program", "sh"]), ("c", &["nor-this"])]);
+        assert_eq!(names, ["a", "c"]);
+        assert!(how_to_install(&names).contains("sudo apt-get install --no-install-recommends a c\n"));
+    }
 }

@@ -22,7 +22,7 @@ pub(crate) fn program() -> Result<String, Failed> {
     if let Some(program) = installed() {
         return Ok(program);
     }
-    debian::ensure_programs(&[("java", "default-jre-headless"), ("npm", "npm")])?;
+    debian::require(&[("default-jre-headless", &["java"]), ("npm", &["npm"])])?;
     fetch()?;
     installed().ok_or_else(|| Failed("DynamoDB Local was fetched, and yet is not there".to_owned()))
 }

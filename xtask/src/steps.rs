@@ -1,10 +1,14 @@
 //! Running the steps of a chore, so that it is plain which one failed and how long each took.
 
 use std::{
+    path::Path,
     process::Command,
     sync::{Mutex, PoisonError},
     time::{Duration, Instant},
 };
+
+/// Selects all packages and features. Every step uses this selection, so that they share one build.
+pub(crate) const EVERYTHING: &[&str] = &["--workspace", "--all-features", "--locked"];
 
 /// The steps so far, and how many seconds each took.
 static TOOK: Mutex<Vec<(String, u64)>> = Mutex::new(Vec::new());
@@ -37,8 +41,27 @@ pub(crate) fn run_with(step: &str, program: &str, args: &[&str], env: &[(&str, &
     }
 }
 
+/// Runs a program in a directory and returns its standard output, without the last line break.
+pub(crate) fn output(dir: impl AsRef<Path>, program: &str, args: &[&str]) -> Result<String, Failed> {
+    let line = format!("{program} {}", args.join(" "));
+    let output = command(program).args(args).current_dir(dir).output();
+    let output = output.map_err(|error| Failed(format!("{line}: {error}")))?;
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim_end().to_owned();
+    if output.status.success() {
+        Ok(text(&output.stdout))
+    } else {
+        Err(Failed(format!("{line}: {}\n{}\n{}", output.status, text(&output.stdout), text(&output.stderr))))
+    }
+}
+
+/// Combines the results of independent steps, so that every failure is reported.
+pub(crate) fn all(results: impl IntoIterator<Item = Result<(), Failed>>) -> Result<(), Failed> {
+    let failures: Vec<String> = results.into_iter().filter_map(Result::err).map(|Failed(why)| why).collect();
+    if failures.is_empty() { Ok(()) } else { Err(Failed(failures.join("\n"))) }
+}
+
 /// Notes how long a step took, and gives it in seconds.
-pub(crate) fn took(step: &str, time: Duration) -> u64 {
+fn took(step: &str, time: Duration) -> u64 {
     TOOK.lock().unwrap_or_else(PoisonError::into_inner).push((step.to_owned(), time.as_secs()));
     time.as_secs()
 }
@@ -72,9 +95,15 @@ pub(crate) fn root() -> &'static str {
     concat!(env!("CARGO_MANIFEST_DIR"), "/..")
 }
 
+/// The directory in which cargo puts the binaries of a profile.
+pub(crate) fn target_dir(profile: &str) -> String {
+    let target = std::env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into());
+    Path::new(root()).join(target).join(profile).to_string_lossy().into_owned()
+}
+
 /// Ten thousand feeds are ten thousand sockets. The tests start their processes from here, and a
 /// limit that is too low is better said now than met in the middle.
-pub(crate) fn raise_open_files() {
+pub(crate) fn check_open_files_limit() {
     let limits = std::fs::read_to_string("/proc/self/limits").unwrap_or_default();
     let open = limits.lines().find(|line| line.starts_with("Max open files"));
     let hard = open.and_then(|line| line.split_whitespace().nth(4)).and_then(|n| n.parse::<u64>().ok());

@@ -1,0 +1,182 @@
+//! The test tiers above plain `cargo test`. CONTRIBUTING.md describes them.
+//!
+//! Tests are chosen by the name of their binary and module, never by package. Cargo derives the features of libraries
+//! from the selected packages, so a different selection would rebuild most of them.
+
+use std::thread;
+
+use crate::{
+    debian, dynamodb, mongodb,
+    released::RELEASES,
+    steps::{self, EVERYTHING, Failed, run_with},
+};
+
+/// Test binaries that need no server. With the unit tests, they are what plain `cargo test` runs.
+const QUICK: &[&str] = &["quick", "tidy"];
+/// Test binaries that start real servers, or take long.
+const SLOW: &[&str] = &["slow"];
+/// The test binary that starts clusters of processes.
+const CLUSTER: &[&str] = &["cluster"];
+/// Test binaries that only compute, and so can run at a low priority.
+const SIMULATED: &[&str] = &["simulation", "replay"];
+/// The module of [`CLUSTER`] whose tests need the machine to themselves.
+const TIMED: &str = "timed::";
+
+/// Clusters and simulators need several times the processor time without optimisation, which outweighs a second build.
+pub(crate) const PROFILE: &str = "optimised";
+
+/// How much to test.
+#[derive(Clone, Copy)]
+pub(crate) struct Tier {
+    /// Use the full sizes, and test against every release rather than only the latest one.
+    pub(crate) is_long: bool,
+    /// Fetch MongoDB, DynamoDB Local and releases or fail, rather than leave their tests out.
+    pub(crate) is_complete: bool,
+    /// Leave out the quick binaries, because `cargo test` has just run them. Unit tests run again with all features.
+    pub(crate) skips_quick: bool,
+}
+
+/// The tests of a tier that can run on this machine.
+pub(crate) struct Selection {
+    tier: Tier,
+    env: Vec<(String, String)>,
+    /// Tests whose names contain one of these are skipped.
+    skipped: Vec<String>,
+    /// What is not tested, and how to test it.
+    pub(crate) left_out: Vec<String>,
+}
+
+impl Selection {
+    /// Checks for the packages that the tests need, and finds the optional servers and earlier releases.
+    pub(crate) fn prepare(tier: Tier) -> Result<Selection, Failed> {
+        debian::require(debian::FOR_TESTS)?;
+        steps::check_open_files_limit();
+        let mut selection = Selection { tier, env: Vec::new(), skipped: Vec::new(), left_out: Vec::new() };
+        selection.set("TENURE_CHAOS_PROGRAM", &format!("{}/tenure", steps::target_dir(PROFILE)));
+        selection.set("TENURE_TEST_LONG", if tier.is_long { "1" } else { "0" });
+        if tier.skips_quick {
+            selection.left_out.push("the quick integration tests, which `cargo test` runs".to_owned());
+        }
+        if !tier.is_long {
+            selection.left_out.push("the full sizes of the largest tests: add --long".to_owned());
+        }
+
+        // Neither is free software or in Debian, so each developer decides whether to install them.
+        if tier.is_complete {
+            dynamodb::program()?;
+            mongodb::program()?;
+        }
+        for (module, name, variable, program) in [
+            ("dynamodb", "DynamoDB", dynamodb::VARIABLE, dynamodb::installed()),
+            ("mongodb", "MongoDB", mongodb::VARIABLE, mongodb::installed()),
+        ] {
+            match program {
+                Some(program) => selection.set(variable, &program),
+                None => {
+                    selection.skip(module, &format!("the tests that need {name}: run `cargo xtask {module}` first"))
+                }
+            }
+        }
+
+        for (age, release) in RELEASES.iter().rev().enumerate() {
+            let what = format!("the tests beside release {}", release.version);
+            if age > 0 && !tier.is_long {
+                selection.skip(&release.module(), &format!("{what}: add --long"));
+            } else if tier.is_complete || release.is_available() {
+                selection.set(&release.variable(), &release.program()?);
+            } else {
+                selection.skip(&release.module(), &format!("{what}: {}", release.remedy()));
+            }
+        }
+        Ok(selection)
+    }
+
+    fn set(&mut self, variable: &str, value: &str) {
+        self.env.push((variable.to_owned(), value.to_owned()));
+    }
+
+    fn skip(&mut self, name: &str, explanation: &str) {
+        self.skipped.push(name.to_owned());
+        self.left_out.push(explanation.to_owned());
+    }
+
+    /// Builds and runs the tests. `meanwhile` runs beside those that mostly wait. A failure does not stop the others.
+    pub(crate) fn run(&self, meanwhile: impl FnOnce() -> Result<(), Failed> + Send) -> Result<(), Failed> {
+        let quick = [vec!["--lib", "--bins"], binaries(if self.tier.skips_quick { &[] } else { QUICK })].concat();
+        let others = binaries(&[SLOW, CLUSTER, SIMULATED].concat());
+        self.cargo_test("build", 0, &[&["--no-run"], &quick[..], &others].concat(), &[])?;
+
+        let skips: Vec<&str> = self.skipped.iter().flat_map(|name| ["--skip", name]).collect();
+        let with_servers =
+            |step, names, harness: &[&str]| self.cargo_test(step, 0, &binaries(names), &[harness, &skips].concat());
+        let timed = with_servers("timed cluster tests", CLUSTER, &[TIMED, "--test-threads=1"]);
+
+        let quick = self.cargo_test("unit and quick tests", 0, &quick, &[]);
+        let documentation = self.cargo_test("documentation tests", 0, &["--doc"], &[]);
+
+        // A cluster test mostly waits for sessions and timeouts, so more of them than there are cores can run at once.
+        let cores = thread::available_parallelism().map_or(1, usize::from);
+        let threads = format!("--test-threads={}", cores + 1);
+        let results = thread::scope(|scope| {
+            let lanes = [
+                scope.spawn(|| with_servers("cluster tests", CLUSTER, &["--skip", TIMED, &threads])),
+                scope.spawn(|| with_servers("slow tests", SLOW, &[])),
+                // At the lowest priority, a seed could starve until it counts as hanging.
+                scope.spawn(|| self.cargo_test("simulators", 10, &binaries(SIMULATED), &[])),
+                scope.spawn(meanwhile),
+            ];
+            lanes.map(|lane| lane.join().expect("a step does not panic"))
+        });
+        steps::all([timed, quick, documentation].into_iter().chain(results))
+    }
+
+    fn cargo_test(&self, step: &str, niceness: u8, options: &[&str], harness: &[&str]) -> Result<(), Failed> {
+        let niceness = niceness.to_string();
+        let line = [
+            &["-n", &niceness, "cargo", "test", "--no-fail-fast", "--profile", PROFILE],
+            EVERYTHING,
+            options,
+            &["--"],
+            harness,
+        ];
+        let env: Vec<(&str, &str)> = self.env.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
+        run_with(step, "nice", &line.concat(), &env)
+    }
+}
+
+fn binaries<'n>(names: &[&'n str]) -> Vec<&'n str> {
+    names.iter().flat_map(|name| ["--test", name]).collect()
+}
+
+/// Runs the cluster tests with this in their names, one at a time and with their output.
+pub(crate) fn show(step: &str, filter: &str, env: &[(&str, &str)]) -> Result<(), Failed> {
+    let harness = ["--test", CLUSTER[0], "--", "--test-threads=1", "--nocapture", filter];
+    run_with(step, "cargo", &[&["test", "--profile", PROFILE], EVERYTHING, &harness].concat(), env)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{fs, path::Path};
+
+    use super::*;
+    use crate::steps::root;
+
+    /// A binary with any other name would be run by no tier.
+    #[test]
+    fn every_crate_has_at_most_two_integration_test_binaries_and_each_belongs_to_a_tier() {
+        let manifest: toml::Table = fs::read_to_string(Path::new(root()).join("Cargo.toml")).unwrap().parse().unwrap();
+        let known = [QUICK, SLOW, CLUSTER, SIMULATED, &["what_was_left_out"]].concat();
+        let mut found = Vec::new();
+        for member in manifest["workspace"]["members"].as_array().unwrap() {
+            let entries = fs::read_dir(Path::new(root()).join(member.as_str().unwrap()).join("tests"));
+            let binaries: Vec<String> = (entries.into_iter().flatten().map(|entry| entry.unwrap().path()))
+                .filter(|path| path.extension().is_some_and(|it| it == "rs") || path.join("main.rs").is_file())
+                .map(|path| path.file_stem().unwrap().to_string_lossy().into_owned())
+                .collect();
+            assert!(binaries.len() <= 2, "{member} has {binaries:?}; each binary is linked separately, so use modules");
+            assert!(binaries.iter().all(|name| known.contains(&name.as_str())), "{member}: {binaries:?}");
+            found.extend(binaries);
+        }
+        assert!(known.iter().all(|name| found.iter().any(|it| it == name)), "{found:?}");
+    }
+}
