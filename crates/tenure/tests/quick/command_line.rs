@@ -199,3 +199,17 @@ async fn after_a_pruning_apply_there_is_exactly_what_the_files_name() {
     let left: Vec<_> = left["flows"].as_array().unwrap().iter().map(|flow| flow["id"].as_str().unwrap()).collect();
     assert_eq!(left, ["a"]);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_deeply_nested_document_is_rejected_and_does_not_overflow_the_nodes_stack() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut fleet = Fleet::new(Path::new(env!("CARGO_BIN_EXE_tenure")), dir.path()).unwrap();
+    let node = fleet.plan(&[], &[]).unwrap();
+    fleet.start(node).unwrap();
+    fleet.ready(node, Duration::from_secs(90)).await.unwrap();
+    for (open, close) in [("{a: ", "}"), ("[", "]")] {
+        let document = format!("{}1{}", open.repeat(250), close.repeat(250));
+        let response = fleet.api(node).call(reqwest::Method::PUT, "/v1/flows/a", Some(("application/yaml", document)));
+        assert_eq!(response.await.unwrap_err().status(), Some(422), "{}", fleet.plan_of(node).last_words(5));
+    }
+}
