@@ -5,5 +5,4 @@ mod support;
 
 mod descriptors;
 mod flows;
-mod idle;
 mod sqlite;

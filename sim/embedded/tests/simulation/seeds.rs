@@ -54,6 +54,8 @@ fn no_invariant_is_violated_and_everything_was_tried() {
     let mut coverage = one.coverage;
     coverage.add(&other.coverage);
     assert_eq!(coverage.seeds, in_a_row().count() as u64);
+    let injected: u64 = coverage.faults.values().sum();
+    assert!(injected > coverage.seeds && coverage.operations > 50 * coverage.seeds, "too little happened: {coverage}");
     if in_a_row().count() == FULL {
         enough(&coverage);
     }

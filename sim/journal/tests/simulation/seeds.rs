@@ -43,6 +43,8 @@ fn no_invariant_is_violated_and_everything_was_tried() {
     stories.extend(others);
     coverage.add(&more);
     assert!(stories.is_empty(), "{}", stories.join("\n"));
+    let injected: u64 = coverage.faults.values().sum();
+    assert!(injected > coverage.seeds && coverage.operations > 50 * coverage.seeds, "too little happened: {coverage}");
     if in_a_row().count() == FULL {
         enough(&coverage);
     }
