@@ -42,7 +42,8 @@ pub(super) async fn tell(args: &Args, dir: &Path) -> Result<ExitCode> {
     let mut interrupts = Interrupts::new().into_diagnostic()?;
     let mut demo = Demo::new(args, dir)?;
     if cfg!(debug_assertions) {
-        demo.show.line("This is an unoptimised build, so it is slower than a release; to measure, use `cargo run --release -- demo`.");
+        demo.show
+            .line("This is an unoptimised build, so its times are longer than those of `cargo run --release -- demo`.");
     }
     let server = tokio::select! {
         server = demo.bring_up() => server?,
