@@ -24,7 +24,7 @@ Development tasks. Plain `cargo test` runs the quick tests; CONTRIBUTING.md desc
   cargo xtask test     the quick tests, and also real servers, clusters of processes, the browser and the simulators
       --install        install missing Debian packages instead of only naming them
       --long           use the full sizes, and also test beside release 0.1.0
-      --skip-quick     leave out the integration tests that `cargo test` has just run
+      --skip-quick     leave out the tests that `cargo test` has just run
   cargo xtask lint     check formatting, clippy and documentation; changes nothing
   cargo xtask ci       test and lint, check that the deliberate bugs still apply, and try the packages; takes
                        the same options
@@ -52,7 +52,7 @@ These fetch what some tests need, and print the environment variable that names 
 
 To run one of the slower tests:
 
-  cargo test --profile optimised --test cluster failover -- --nocapture
+  cargo test --profile optimised --workspace --all-features --test cluster failover -- --nocapture
 ";
 
 fn main() -> ExitCode {
@@ -162,16 +162,10 @@ fn lint(niceness: u8) -> Result<(), Failed> {
         run_with(step, "nice", &line, &[("RUSTDOCFLAGS", "-D warnings")])
     };
     cargo("format", &[&["fmt", "--all", "--check"]])?;
-    // `--all-targets` alone omits the test binaries that plain `cargo test` leaves out.
-    cargo(
-        "clippy",
-        &[
-            &["clippy", "--profile", tiers::PROFILE],
-            EVERYTHING,
-            &["--all-targets", "--test", "*", "--", "-D", "warnings"],
-        ],
-    )?;
-    cargo("documentation", &[&["doc", "--no-deps", "--profile", tiers::PROFILE], EVERYTHING])
+    cargo("clippy", &[&["clippy"], EVERYTHING, &["--all-targets", "--", "-D", "warnings"]])?;
+    // `--all-targets` omits the binaries that have `test = false`, and makes cargo ignore `--test`.
+    cargo("clippy on the slow tests", &[&["clippy"], EVERYTHING, &["--test", "*", "--", "-D", "warnings"]])?;
+    cargo("documentation", &[&["doc", "--no-deps"], EVERYTHING])
 }
 
 /// A seed that cannot be repeated is an anecdote, so that is proved before any seed is judged.

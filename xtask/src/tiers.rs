@@ -17,10 +17,21 @@ const QUICK: &[&str] = &["quick", "tidy"];
 const SLOW: &[&str] = &["slow"];
 /// The test binary that starts clusters of processes.
 const CLUSTER: &[&str] = &["cluster"];
-/// Test binaries that only compute, and so can run at a low priority.
+/// Test binaries that do not depend on real time, and so can run at a low priority.
 const SIMULATED: &[&str] = &["simulation", "replay"];
 /// The module of [`CLUSTER`] whose tests need the machine to themselves.
 const TIMED: &str = "timed::";
+
+/// The default members that have no cargo features, so that `cargo test` has already run all of their unit tests.
+const WITHOUT_FEATURES: &[&str] = &[
+    "tenure-aws",
+    "tenure-core",
+    "tenure-fleet",
+    "tenure-store",
+    "tenure-store-embedded",
+    "tenure-store-journal",
+    "xtask",
+];
 
 /// Clusters and simulators need several times the processor time without optimisation, which outweighs a second build.
 pub(crate) const PROFILE: &str = "optimised";
@@ -32,7 +43,7 @@ pub(crate) struct Tier {
     pub(crate) is_long: bool,
     /// Fetch MongoDB, DynamoDB Local and releases or fail, rather than leave their tests out.
     pub(crate) is_complete: bool,
-    /// Leave out the quick binaries, because `cargo test` has just run them. Unit tests run again with all features.
+    /// Leave out what `cargo test` has just run.
     pub(crate) skips_quick: bool,
 }
 
@@ -55,10 +66,12 @@ impl Selection {
         selection.set("TENURE_CHAOS_PROGRAM", &format!("{}/tenure", steps::target_dir(PROFILE)));
         selection.set("TENURE_TEST_LONG", if tier.is_long { "1" } else { "0" });
         if tier.skips_quick {
-            selection.left_out.push("the quick integration tests, which `cargo test` runs".to_owned());
+            selection.left_out.push("the tests that `cargo test` runs".to_owned());
         }
         if !tier.is_long {
-            selection.left_out.push("the full sizes of the largest tests: add --long".to_owned());
+            selection.left_out.push(
+                "the full sizes of the largest tests, and the simulators' coverage targets: add --long".to_owned(),
+            );
         }
 
         // Neither is free software or in Debian, so each developer decides whether to install them.
@@ -102,16 +115,20 @@ impl Selection {
 
     /// Builds and runs the tests. `meanwhile` runs beside those that mostly wait. A failure does not stop the others.
     pub(crate) fn run(&self, meanwhile: impl FnOnce() -> Result<(), Failed> + Send) -> Result<(), Failed> {
-        let quick = [vec!["--lib", "--bins"], binaries(if self.tier.skips_quick { &[] } else { QUICK })].concat();
+        let quick = match self.tier.skips_quick {
+            true => WITHOUT_FEATURES.iter().flat_map(|name| ["--exclude", name]).collect(),
+            false => binaries(QUICK),
+        };
+        let quick = [&["--lib", "--bins"], &quick[..]].concat();
         let others = binaries(&[SLOW, CLUSTER, SIMULATED].concat());
-        self.cargo_test("build", 0, &[&["--no-run"], &quick[..], &others].concat(), &[])?;
+        self.cargo_test("build", 0, &[&["--no-run"], &others[..]].concat(), &[])?;
 
         let skips: Vec<&str> = self.skipped.iter().flat_map(|name| ["--skip", name]).collect();
         let with_servers =
             |step, names, harness: &[&str]| self.cargo_test(step, 0, &binaries(names), &[harness, &skips].concat());
         let timed = with_servers("timed cluster tests", CLUSTER, &[TIMED, "--test-threads=1"]);
 
-        let quick = self.cargo_test("unit and quick tests", 0, &quick, &[]);
+        let quick = self.cargo_test("unit and quick tests, with their build", 0, &quick, &[]);
         let documentation = self.cargo_test("documentation tests", 0, &["--doc"], &[]);
 
         // A cluster test mostly waits for sessions and timeouts, so more of them than there are cores can run at once.
@@ -160,6 +177,18 @@ mod tests {
 
     use super::*;
     use crate::steps::root;
+
+    #[test]
+    fn a_package_whose_unit_tests_are_not_repeated_has_no_features() {
+        for name in WITHOUT_FEATURES {
+            let dir = name.strip_prefix("tenure-").map_or((*name).to_owned(), |short| format!("crates/{short}"));
+            let manifest = fs::read_to_string(Path::new(root()).join(dir).join("Cargo.toml")).unwrap();
+            assert!(
+                !manifest.contains("[features]"),
+                "remove {name} from WITHOUT_FEATURES, or CI skips some of its tests"
+            );
+        }
+    }
 
     /// A binary with any other name would be run by no tier.
     #[test]
