@@ -131,8 +131,8 @@ fn each_of_several_object_variants_is_compared_with_its_own_successor() {
     let former = recorded("0.2.0", "flow.schema.json");
     assert_eq!(breaks_of_schema(&former, &former), [""; 0]);
     let mut latter = former.clone();
-    remove(&mut latter, "/$defs/ParamColumn/properties/type");
-    assert!(breaks_of_schema(&former, &latter).contains(&"/$defs/ParamColumn/properties/type: is gone".to_owned()));
+    at(&mut latter, "/$defs/ParamColumn/properties/param")["maxLength"] = json!(20);
+    assert_eq!(breaks_of_schema(&former, &latter), ["/$defs/ParamColumn/properties/param: maxLength 20 was null"]);
 }
 
 #[test]
