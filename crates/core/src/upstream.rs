@@ -291,9 +291,7 @@ mod tests {
         let mut pace = Pace::default();
         (0..3).for_each(|_| pace.lost(Moment(1)));
         let opened = |pace: &mut Pace, from: u64| {
-            (from..from + 1000)
-                .map(|now| (0..100).take_while(|_| pace.open(Moment(now)).is_ok()).count())
-                .sum::<usize>()
+            (from..from + 1000).map(|now| (0..3).filter(|_| pace.open(Moment(now)).is_ok()).count()).sum::<usize>()
         };
         assert!((100..200).contains(&opened(&mut pace, 1)));
         assert!(opened(&mut pace, 1001) > 500);
