@@ -2,8 +2,6 @@
 //!
 //! The sink begins with JSON text and the driver with finished BSON. Both wait for a majority.
 
-// It uses a part of what tests do.
-#[allow(dead_code, reason = "the tests use the rest")]
 #[path = "../tests/support/mod.rs"]
 mod support;
 
