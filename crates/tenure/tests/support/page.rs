@@ -1,8 +1,5 @@
 //! The page in a browser: what it shows is read, and keys are pressed, over the browser's debugging protocol.
 
-// Each program that has a page uses its part of this.
-#![allow(dead_code)]
-
 use std::time::{Duration, Instant};
 
 use futures_util::{SinkExt, StreamExt};
