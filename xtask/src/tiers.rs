@@ -1,7 +1,7 @@
 //! The test tiers above plain `cargo test`. CONTRIBUTING.md describes them.
 //!
-//! Tests are chosen by the name of their binary and module, never by package. Cargo derives the features of libraries
-//! from the selected packages, so a different selection would rebuild most of them.
+//! Tests are chosen by the name of their binary and module, not with `-p`. Cargo derives the features of libraries from
+//! the selected packages, so a narrow selection would rebuild most of them.
 
 use std::thread;
 

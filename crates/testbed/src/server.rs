@@ -269,7 +269,7 @@ impl Postgres {
         self.dir.path().join("log")
     }
 
-    /// Copies what `initdb` made for the first server of this process, which takes a tenth of the time.
+    /// Copies a cluster that `initdb` makes once per process, because copying is faster than running it again.
     fn init(&self) {
         static TEMPLATE: OnceLock<Vec<u8>> = OnceLock::new();
         let archive = TEMPLATE.get_or_init(|| {
