@@ -21,6 +21,8 @@ const CLUSTER: &[&str] = &["cluster"];
 const SIMULATED: &[&str] = &["simulation", "replay"];
 /// The module of [`CLUSTER`] whose tests need the machine to themselves.
 const TIMED: &str = "timed::";
+/// The modules of `sim/model` that explore millions of states. Only a change of the model or the protocol affects them.
+const EXHAUSTIVE: &[&str] = &["untimed::", "mutations::"];
 
 /// The default members that have no cargo features, so that `cargo test` has already run all of their unit tests.
 const WITHOUT_FEATURES: &[&str] = &[
@@ -72,6 +74,7 @@ impl Selection {
             selection.left_out.push(
                 "the full sizes of the largest tests, and the simulators' coverage targets: add --long".to_owned(),
             );
+            selection.left_out.push("the exploration of the untimed model: add --long".to_owned());
         }
 
         // Neither is free software or in Debian, so each developer decides whether to install them.
@@ -134,12 +137,14 @@ impl Selection {
         // A cluster test mostly waits for sessions and timeouts, so more of them than there are cores can run at once.
         let cores = thread::available_parallelism().map_or(1, usize::from);
         let threads = format!("--test-threads={}", cores + 1);
+        let exhaustive = if self.tier.is_long { &[] } else { EXHAUSTIVE };
+        let exhaustive: Vec<&str> = exhaustive.iter().flat_map(|name| ["--skip", name]).collect();
         let results = thread::scope(|scope| {
             let lanes = [
                 scope.spawn(|| with_servers("cluster tests", CLUSTER, &["--skip", TIMED, &threads])),
                 scope.spawn(|| with_servers("slow tests", SLOW, &[])),
                 // At the lowest priority, a seed could starve until it counts as hanging.
-                scope.spawn(|| self.cargo_test("simulators", 10, &binaries(SIMULATED), &[])),
+                scope.spawn(|| self.cargo_test("simulators", 10, &binaries(SIMULATED), &exhaustive)),
                 scope.spawn(meanwhile),
             ];
             lanes.map(|lane| lane.join().expect("a step does not panic"))

@@ -2,6 +2,13 @@
 
 use std::process::Command;
 
+use tenure_testbed::size::size;
+
+/// A range of seeds as the simulator reads it: one seed, or `full` seeds in the long tier.
+fn sample(first: usize, full: usize) -> String {
+    format!("{first}..{}", first + size(1, full))
+}
+
 fn passes(arguments: &[&str]) {
     let mut simulator = Command::new(env!("CARGO_BIN_EXE_tenure-sim"));
     let output =
@@ -12,20 +19,20 @@ fn passes(arguments: &[&str]) {
 
 #[test]
 fn a_seed_gives_the_same_run_twice() {
-    passes(&["twice", "--seeds", "0..2"]);
+    passes(&["twice", "--seeds", &sample(0, 2)]);
 }
 
 #[test]
 fn every_seed_that_ever_failed_passes() {
-    passes(&["run", "--no-shrink", "--file", "seeds.txt", "--seeds", "0..10"]);
+    passes(&["run", "--no-shrink", "--file", "seeds.txt", "--seeds", &sample(0, 10)]);
 }
 
 #[test]
 fn seeds_with_a_catalog_pass() {
-    passes(&["run", "--no-shrink", "--seeds", "1000000..1000004"]);
+    passes(&["run", "--no-shrink", "--seeds", &sample(1_000_000, 4)]);
 }
 
 #[test]
 fn seeds_with_transfers_pass() {
-    passes(&["run", "--no-shrink", "--seeds", "2000000..2000004"]);
+    passes(&["run", "--no-shrink", "--seeds", &sample(2_000_000, 4)]);
 }
