@@ -131,7 +131,7 @@ fn ci(tier: Tier, left_out: &mut Vec<String>) -> Result<(), Failed> {
     let selection = Selection::prepare(tier)?;
     left_out.clone_from(&selection.left_out);
     left_out.extend((!tier.is_long).then_some(LONG_RUN).into_iter().chain([ON_REQUEST]).map(String::from));
-    selection.run(|| lint(19))?;
+    selection.run(|| lint(tiers::BACKGROUND))?;
     if !tier.is_long {
         return dist::dist(&Program::Tested);
     }

@@ -24,8 +24,13 @@ const TIMED: &str = "timed::";
 /// The modules of `sim/model` that explore millions of states. Only a change of the model or the protocol affects them.
 const EXHAUSTIVE: &[&str] = &["untimed::", "mutations::"];
 
-/// The default members that have no cargo features, so that `cargo test` has already run all of their unit tests.
-const WITHOUT_FEATURES: &[&str] = &[
+/// The niceness of work that does not depend on real time. At a lower priority, a seed could starve until it counts as
+/// hanging.
+pub(crate) const BACKGROUND: u8 = 10;
+
+/// The default members that have no unit test behind a cargo feature, so that `cargo test` has already run them all.
+const ALREADY_TESTED: &[&str] = &[
+    "tenure",
     "tenure-aws",
     "tenure-core",
     "tenure-fleet",
@@ -116,22 +121,42 @@ impl Selection {
         self.left_out.push(explanation.to_owned());
     }
 
-    /// Builds and runs the tests. `meanwhile` runs beside those that mostly wait. A failure does not stop the others.
+    /// Builds and runs the tests. `meanwhile` runs beside all but the timed ones. A failure does not stop the others.
     pub(crate) fn run(&self, meanwhile: impl FnOnce() -> Result<(), Failed> + Send) -> Result<(), Failed> {
-        let quick = match self.tier.skips_quick {
-            true => WITHOUT_FEATURES.iter().flat_map(|name| ["--exclude", name]).collect(),
-            false => binaries(QUICK),
-        };
-        let quick = [&["--lib", "--bins"], &quick[..]].concat();
+        let (untimed, meanwhile) = thread::scope(|scope| {
+            let meanwhile = scope.spawn(meanwhile);
+            (self.build().map(|()| self.run_untimed()), meanwhile.join().expect("a step does not panic"))
+        });
+        match untimed {
+            Ok(untimed) => {
+                let timed = self.with_servers("timed cluster tests", CLUSTER, &[TIMED, "--test-threads=1"]);
+                steps::all([untimed, meanwhile, timed])
+            }
+            Err(build) => steps::all([Err(build), meanwhile]),
+        }
+    }
+
+    fn build(&self) -> Result<(), Failed> {
         let others = binaries(&[SLOW, CLUSTER, SIMULATED].concat());
-        self.cargo_test("build", 0, &[&["--no-run"], &others[..]].concat(), &[])?;
+        self.cargo_test("build", BACKGROUND, &[&["--no-run"], &others[..]].concat(), &[])?;
+        self.cargo_test("build of the unit tests", BACKGROUND, &[&["--no-run"], &self.quick()[..]].concat(), &[])
+    }
 
-        let skips: Vec<&str> = self.skipped.iter().flat_map(|name| ["--skip", name]).collect();
-        let with_servers =
-            |step, names, harness: &[&str]| self.cargo_test(step, 0, &binaries(names), &[harness, &skips].concat());
-        let timed = with_servers("timed cluster tests", CLUSTER, &[TIMED, "--test-threads=1"]);
+    /// The options that select the unit and quick tests.
+    fn quick(&self) -> Vec<&'static str> {
+        let mut options = vec!["--lib", "--bins"];
+        if self.tier.skips_quick {
+            options.extend(ALREADY_TESTED.iter().flat_map(|name| ["--exclude", name]));
+            // `--all-features` does not apply to an excluded package, and without this it would be built again.
+            options.extend(["--features", "tenure/mongodb"]);
+        } else {
+            options.extend(binaries(QUICK));
+        }
+        options
+    }
 
-        let quick = self.cargo_test("unit and quick tests, with their build", 0, &quick, &[]);
+    fn run_untimed(&self) -> Result<(), Failed> {
+        let quick = self.cargo_test("unit and quick tests", 0, &self.quick(), &[]);
         let documentation = self.cargo_test("documentation tests", 0, &["--doc"], &[]);
 
         // A cluster test mostly waits for sessions and timeouts, so more of them than there are cores can run at once.
@@ -141,15 +166,18 @@ impl Selection {
         let exhaustive: Vec<&str> = exhaustive.iter().flat_map(|name| ["--skip", name]).collect();
         let results = thread::scope(|scope| {
             let lanes = [
-                scope.spawn(|| with_servers("cluster tests", CLUSTER, &["--skip", TIMED, &threads])),
-                scope.spawn(|| with_servers("slow tests", SLOW, &[])),
-                // At the lowest priority, a seed could starve until it counts as hanging.
-                scope.spawn(|| self.cargo_test("simulators", 10, &binaries(SIMULATED), &exhaustive)),
-                scope.spawn(meanwhile),
+                scope.spawn(|| self.with_servers("cluster tests", CLUSTER, &["--skip", TIMED, &threads])),
+                scope.spawn(|| self.with_servers("slow tests", SLOW, &[])),
+                scope.spawn(|| self.cargo_test("simulators", BACKGROUND, &binaries(SIMULATED), &exhaustive)),
             ];
             lanes.map(|lane| lane.join().expect("a step does not panic"))
         });
-        steps::all([timed, quick, documentation].into_iter().chain(results))
+        steps::all([quick, documentation].into_iter().chain(results))
+    }
+
+    fn with_servers(&self, step: &str, names: &[&str], harness: &[&str]) -> Result<(), Failed> {
+        let skips: Vec<&str> = self.skipped.iter().flat_map(|name| ["--skip", name]).collect();
+        self.cargo_test(step, 0, &binaries(names), &[harness, &skips].concat())
     }
 
     fn cargo_test(&self, step: &str, niceness: u8, options: &[&str], harness: &[&str]) -> Result<(), Failed> {
@@ -178,20 +206,38 @@ pub(crate) fn show(step: &str, filter: &str, env: &[(&str, &str)]) -> Result<(),
 
 #[cfg(test)]
 mod tests {
-    use std::{fs, path::Path};
+    use std::{
+        fs,
+        path::{Path, PathBuf},
+    };
 
     use super::*;
     use crate::steps::root;
 
+    fn sources(dir: &Path) -> Vec<PathBuf> {
+        let paths = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+        let files = paths.flat_map(|path| if path.is_dir() { sources(&path) } else { vec![path] });
+        files.filter(|path| path.extension().is_some_and(|it| it == "rs")).collect()
+    }
+
     #[test]
-    fn a_package_whose_unit_tests_are_not_repeated_has_no_features() {
-        for name in WITHOUT_FEATURES {
-            let dir = name.strip_prefix("tenure-").map_or((*name).to_owned(), |short| format!("crates/{short}"));
-            let manifest = fs::read_to_string(Path::new(root()).join(dir).join("Cargo.toml")).unwrap();
-            assert!(
-                !manifest.contains("[features]"),
-                "remove {name} from WITHOUT_FEATURES, or CI skips some of its tests"
-            );
+    fn a_package_whose_unit_tests_are_not_repeated_has_none_behind_a_feature() {
+        // Split, so that this file does not match itself.
+        let (gate, test) = (concat!("feature", " = \""), concat!("cfg(", "test)"));
+        for name in ALREADY_TESTED {
+            let dir = match *name {
+                "xtask" => "xtask/src".to_owned(),
+                name => format!("crates/{}/src", name.strip_prefix("tenure-").unwrap_or(name)),
+            };
+            for path in sources(&Path::new(root()).join(dir)) {
+                let text = fs::read_to_string(&path).unwrap();
+                let is_optional_module = path.to_string_lossy().contains("databases/mongodb");
+                assert!(
+                    !((is_optional_module || text.contains(gate)) && (text.contains(test) || text.contains("#[test]"))),
+                    "{} has tests and a feature: remove {name} from ALREADY_TESTED, or CI may skip some tests",
+                    path.display()
+                );
+            }
         }
     }
 
