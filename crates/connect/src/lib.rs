@@ -31,5 +31,6 @@ pub mod secret;
 pub mod sink;
 pub mod source;
 pub mod stop;
+mod timestamp;
 pub mod unsealing;
 pub mod world;

@@ -13,7 +13,6 @@ pub mod postgres;
 pub(crate) mod refusals;
 pub mod sqlite;
 pub mod stdout;
-mod timestamp;
 
 use std::{collections::BTreeMap, fmt};
 

@@ -6,11 +6,7 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 use tenure_core::flow::spec::FieldType;
 
-use crate::{
-    codec::compare_numbers,
-    record::Cell,
-    sink::{rejected::json, timestamp::unix_millis},
-};
+use crate::{codec::compare_numbers, record::Cell, sink::rejected::json, timestamp::unix_millis};
 
 /// From 1973 to 5138. Seconds and microseconds since 1970 lie outside, and would become wrong times.
 const MILLISECONDS: std::ops::Range<i64> = 100_000_000_000..100_000_000_000_000;

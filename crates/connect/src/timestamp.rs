@@ -8,7 +8,7 @@ const DAY_MICROS: i64 = 86_400_000_000;
 
 /// Microseconds since 2000-01-01, or none if it is no time. With `zoned`, an offset counts (none
 /// means UTC); without, it is read and ignored, as the server does.
-pub(super) fn timestamp(text: &str, zoned: bool) -> Option<i64> {
+pub(crate) fn timestamp(text: &str, zoned: bool) -> Option<i64> {
     let Some((day, rest)) = text.split_at_checked(10) else { return endless(text, i64::MIN, i64::MAX) };
     let days = i64::from(date(day)?);
     let (time, offset) = match rest.strip_prefix(['T', 't', ' ']) {
@@ -21,7 +21,7 @@ pub(super) fn timestamp(text: &str, zoned: bool) -> Option<i64> {
 
 /// Milliseconds since 1970, or none if it is no time or an endless one. Without an offset it is UTC.
 #[cfg(feature = "mongodb")]
-pub(super) fn unix_millis(text: &str) -> Option<i64> {
+pub(crate) fn unix_millis(text: &str) -> Option<i64> {
     let micros = timestamp(text, true).filter(|micros| ![i64::MIN, i64::MAX].contains(micros))?;
     Some((micros + EPOCH_DAYS * DAY_MICROS).div_euclid(1000))
 }
@@ -33,7 +33,7 @@ fn endless<T>(text: &str, before: T, after: T) -> Option<T> {
 }
 
 /// The same moment as every server reads it, without a zone: `2026-01-31 12:00:00.5`.
-pub(super) fn written(micros: i64) -> String {
+pub(crate) fn written(micros: i64) -> String {
     match micros {
         i64::MAX => return "infinity".to_owned(),
         i64::MIN => return "-infinity".to_owned(),
@@ -49,7 +49,7 @@ pub(super) fn written(micros: i64) -> String {
 
 /// True if the server may read it: there are many ways to write a time. What is a date here, and no day of the
 /// calendar, is none there; and neither is a number of seconds.
-pub(super) fn may_be_one(text: &str) -> bool {
+pub(crate) fn may_be_one(text: &str) -> bool {
     let is_iso = |day: &&str| matches!(day.as_bytes(), [_, _, _, _, b'-', _, _, b'-', ..]);
     let is_a_day = text.get(..10).filter(is_iso).is_none_or(|day| date(day).is_some());
     let is_number = digits(text).is_some() && text.len() != 8;
@@ -57,7 +57,7 @@ pub(super) fn may_be_one(text: &str) -> bool {
 }
 
 /// Days since 2000-01-01. A time behind the day is read and ignored, as the server does.
-pub(super) fn date(text: &str) -> Option<i32> {
+pub(crate) fn date(text: &str) -> Option<i32> {
     if text.len() > 10 {
         let (day, rest) = text.split_at_checked(10)?;
         time_and_offset(rest.strip_prefix(['T', 't', ' '])?.trim_start())?;
