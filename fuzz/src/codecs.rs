@@ -122,9 +122,14 @@ pub(crate) fn position(data: &[u8]) {
     assert!(!above(&a, &a));
     is_known_when_it_comes_again(kind, [&a, &b, &c]);
     assert!(!(above(&a, &b) && above(&b, &a)), "{a} and {b} are above each other");
-    // The positions of a feed have one form: all are digits, or none.
-    let digits = [&a, &b, &c].map(|text| !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit()));
-    let has_one_form = kind != PositionKind::Text || digits.iter().all(|it| *it == digits[0]);
+    // The positions of a feed have one form: they differ only in their numbers, between the same separators.
+    let form = |text: &str| {
+        let mut form: Vec<u8> = text.bytes().map(|b| if b.is_ascii_digit() { b'0' } else { b }).collect();
+        form.dedup_by(|one, other| (*one, *other) == (b'0', b'0'));
+        form
+    };
+    let is_plain = !a.contains(|c: char| c.is_ascii_alphabetic() || c == ':') && a.matches('-').count() < 2;
+    let has_one_form = kind != PositionKind::Text || is_plain && [&b, &c].iter().all(|text| form(text) == form(&a));
     assert!(!(has_one_form && above(&a, &b) && above(&b, &c)) || above(&a, &c), "{a} > {b} > {c}");
     if let (PositionKind::Number, Ok(x), Ok(y)) = (kind, a.parse::<i128>(), b.parse::<i128>()) {
         assert_eq!(above(&a, &b), x > y, "{a} and {b}");

@@ -100,8 +100,8 @@ pub enum PositionOrder {
     /// They do not; every record is kept.
     #[default]
     Opaque,
-    /// Each record's position is above the one before: numbers by value, also where they are texts; other texts byte
-    /// by byte. Those of one message may come in any order.
+    /// Each record's position is above the one before: numbers by value, also within texts (`9-a`, `10-a`); times as
+    /// times; other texts byte by byte. Those of one message may come in any order.
     Increasing,
 }
 

@@ -1,0 +1,125 @@
+//! The order of positions that are texts: `9-a` before `10-a`, and times by the instant that they name.
+
+use std::{cmp::Ordering, time::UNIX_EPOCH};
+
+use super::position;
+use crate::timestamp;
+
+/// Compares two texts as numbers, as times, by the counter in which they differ, or else byte by byte. Different
+/// spellings of one value are ordered by their bytes, so that only the same text is equal.
+pub(super) fn compare(a: &str, b: &str) -> Ordering {
+    let by_value = if is_decimal(a) && is_decimal(b) {
+        position::compare(a, b)
+    } else {
+        as_times(a, b).or_else(|| as_counters(a.as_bytes(), b.as_bytes()))
+    };
+    by_value.unwrap_or(Ordering::Equal).then_with(|| a.cmp(b))
+}
+
+/// Exponents are left out, because `12e4` may be hexadecimal.
+fn is_decimal(text: &str) -> bool {
+    let is_digits = |part: &str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit());
+    let text = text.strip_prefix('-').unwrap_or(text);
+    text.split_once('.').map_or(is_digits(text), |(whole, fraction)| is_digits(whole) && is_digits(fraction))
+}
+
+fn as_times(a: &str, b: &str) -> Option<Ordering> {
+    let as_http_date = |text: &str| httpdate::parse_http_date(text).ok()?.duration_since(UNIX_EPOCH).ok();
+    if a.ends_with(" GMT") {
+        return Some(as_http_date(a)?.cmp(&as_http_date(b)?));
+    }
+    Some(instant(a)?.cmp(&instant(b)?))
+}
+
+/// The whole seconds, and the digits of the fraction without trailing zeros. Feeds number records in nanoseconds, so
+/// the fraction is not rounded.
+fn instant(text: &str) -> Option<(i64, &str)> {
+    let Some(mark) = text.get(19..).filter(|rest| rest.starts_with(['.', ','])) else {
+        return Some((timestamp::timestamp(text, true)?, ""));
+    };
+    let (fraction, zone) = mark[1..].split_at(mark[1..].bytes().take_while(u8::is_ascii_digit).count());
+    Some((timestamp::timestamp(&[&text[..19], zone].concat(), true)?, fraction.trim_end_matches('0')))
+}
+
+/// Compares the numbers at the first difference, if the texts are evidently not padded to a fixed width. ULIDs,
+/// UUIDs and hexadecimal ids have a fixed width, and only their bytes are in order.
+fn as_counters(a: &[u8], b: &[u8]) -> Option<Ordering> {
+    let shared = a.iter().zip(b).take_while(|(one, other)| one == other).count();
+    let start = shared - a[..shared].iter().rev().take_while(|it| it.is_ascii_digit()).count();
+    let length = |text: &[u8], is_part: fn(&u8) -> bool| text[start..].iter().take_while(|it| is_part(it)).count();
+    let digits = [a, b].map(|text| length(text, u8::is_ascii_digit));
+    let words = [a, b].map(|text| length(text, u8::is_ascii_alphanumeric));
+    let is_fraction_of_a_second = matches!(a[..start], [.., b':', _, _, b'.' | b',']);
+    let is_counter = !digits.contains(&0) && words[0] != words[1] && (a.len() != b.len() || digits == words);
+    if !is_counter || is_fraction_of_a_second {
+        return None;
+    }
+    let [a, b] = [(a, digits[0]), (b, digits[1])].map(|(text, digits)| {
+        let number = &text[start..start + digits];
+        &number[number.iter().take_while(|digit| **digit == b'0').count()..]
+    });
+    Some(a.len().cmp(&b.len()).then_with(|| a.cmp(b)))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn assert_rising(texts: &[&str]) {
+        for (at, earlier) in texts.iter().enumerate() {
+            assert_eq!(compare(earlier, earlier), Ordering::Equal);
+            for later in &texts[at + 1..] {
+                assert_eq!(
+                    (compare(earlier, later), compare(later, earlier)),
+                    (Ordering::Less, Ordering::Greater),
+                    "{earlier} {later}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn counters_within_a_text_compare_by_value() {
+        assert_rising(&["9-g1AAAAx", "10-g1AAAA", "11-a", "100-a"]);
+        assert_rising(&["1700000000000-9", "1700000000000-10", "1700000000001-0"]);
+        assert_rising(&["evt_9", "evt_10", "evt_100"]);
+        assert_rising(&["b9", "b10"]);
+        assert_rising(&["bin.000003:998", "bin.000003:1154", "bin.000004:4"]);
+        assert_rising(&["2026-1-9", "2026-1-10", "2026-10-1"]);
+    }
+
+    #[test]
+    fn decimals_compare_by_value() {
+        assert_rising(&["-10", "-9", "0", "9", "9.25", "9.5", "10", "99", "100"]);
+    }
+
+    #[test]
+    fn times_compare_as_instants() {
+        assert_rising(&[
+            "2026-10-25T02:30:00+02:00",
+            "2026-10-25T02:10:00+01:00",
+            "2026-10-25T01:10:01Z",
+            "2026-10-25T01:10:01.000000001Z",
+            "2026-10-25T01:10:01.25Z",
+            "2026-10-25 01:10:01.5",
+            "2026-10-26",
+        ]);
+        assert_rising(&["Wed, 30 Dec 2026 10:00:00 GMT", "Fri, 01 Jan 2027 09:00:00 GMT"]);
+        assert_rising(&["2026-01-01T00:00:00.25Z_b", "2026-01-01T00:00:00.5Z_a"]);
+    }
+
+    proptest! {
+        #[test]
+        fn ids_of_a_fixed_width_keep_the_order_of_their_bytes(
+            ids in prop_oneof![
+                ["[0-9a-f]{6}", "[0-9a-f]{6}"],
+                ["01[0-9A-Z]{5}", "01[0-9A-Z]{5}"],
+                ["[0-9a]{2}-[0-9a]{4}", "[0-9a]{2}-[0-9a]{4}"],
+            ],
+        ) {
+            prop_assert_eq!(compare(&ids[0], &ids[1]), ids[0].cmp(&ids[1]));
+        }
+    }
+}
