@@ -33,6 +33,7 @@ pub mod coordinator;
 pub mod placement;
 pub mod record;
 pub mod release;
+pub mod text;
 pub mod token;
 pub mod transfer;
 pub mod upstream;

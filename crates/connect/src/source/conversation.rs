@@ -216,7 +216,7 @@ impl<L: Line> Conversation<L> {
                     format!("it said last: {}", String::from_utf8_lossy(words).trim())
                 },
             );
-            return Err(Reason { detail: format!("{}; waited for {test}; {last}", wrong.detail), ..wrong });
+            return Err(Reason::new(wrong.code, format!("{}; waited for {test}; {last}", wrong.detail)));
         }
     }
 

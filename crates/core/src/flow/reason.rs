@@ -5,6 +5,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::text::printable;
+
 /// What people are told about a code.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 pub struct About {
@@ -254,14 +256,14 @@ impl From<Reason> for Told {
 
 impl From<Told> for Reason {
     fn from(Told { code, exact, detail }: Told) -> Reason {
-        Reason { code: exact.and_then(|name| Code::named(&name)).unwrap_or(code), detail }
+        Reason::new(exact.and_then(|name| Code::named(&name)).unwrap_or(code), detail)
     }
 }
 
 impl Reason {
-    /// A reason with its detail.
+    /// A reason with its detail. The detail may quote an upstream, so its control characters are escaped.
     pub fn new(code: Code, detail: impl Into<String>) -> Reason {
-        Reason { code, detail: detail.into() }
+        Reason { code, detail: printable(&detail.into()).into_owned() }
     }
 }
 
@@ -351,5 +353,11 @@ mod tests {
             assert_eq!(Code::named(name), Some(Code::CoordStoreRegressed));
         }
         assert_eq!(Code::named("asleep"), None);
+    }
+
+    #[test]
+    fn a_reason_has_no_control_characters_even_if_an_older_node_sent_it() {
+        let sent = json!({ "code": "source_closed", "detail": "bye\u{1b}[2J\nINFO forged" });
+        assert_eq!(serde_json::from_value::<Reason>(sent).unwrap().detail, r"bye\u{1b}[2J\nINFO forged");
     }
 }
