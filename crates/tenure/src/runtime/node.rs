@@ -425,8 +425,12 @@ impl Shell {
             }
             Err(problems) => {
                 let detail = problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
-                let reason =
-                    Reason::new(Code::SinkRefuses, format!("this node's version refuses the document: {detail}"));
+                let reason = Reason::new(
+                    Code::SinkRefuses,
+                    format!(
+                        "this release of Tenure does not accept the stored document: {detail}; apply a corrected one"
+                    ),
+                );
                 self.tell(Input::Exited(flow, token, tenure_core::flow::Exit::Failed(reason)));
             }
         }

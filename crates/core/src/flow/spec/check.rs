@@ -2,11 +2,12 @@
 
 mod sink;
 mod source;
+mod sql_type;
 
 use super::{
-    Codec, Document, FRESHNESS_MIN, Ndjson, Placement, Span, Spec, SpecProblem, WEIGHT_MAX, WHERE_MAX, around,
+    Codec, Document, FRESHNESS_MIN, MAX_POINTER_PARTS, Ndjson, Placement, Span, Spec, SpecProblem, WEIGHT_MAX, WHERE_MAX, around,
 };
-use crate::flow::promise::{Fencing, OnLeaseLoss, promise};
+use crate::flow::promise::{Fencing, OnLeaseLoss, promise, stops_on_lease_loss};
 
 impl Document {
     /// Turns the document into a spec, or names everything that is wrong with it.
@@ -27,6 +28,13 @@ impl Document {
             (None, _) => promise.on_lease_loss,
         };
         if wrong.0.is_empty() { Ok(Spec { document: self, on_lease_loss }) } else { Err(wrong.0) }
+    }
+
+    /// A spec for reading or raising the flow's fence, and for nothing else. It is not checked, so that a stored
+    /// document which breaks a newer limit can still be stopped, replaced and removed.
+    pub fn into_fence_spec(self) -> Spec {
+        let on_lease_loss = if stops_on_lease_loss(&self) { OnLeaseLoss::Stop } else { OnLeaseLoss::RideThrough };
+        Spec { document: self, on_lease_loss }
     }
 
     fn check_codec(&self, wrong: &mut Complaints) {
@@ -59,6 +67,9 @@ impl Document {
         let has_messages = matches!(&self.codec, Codec::Ndjson(Ndjson { each: Some(_), .. }));
         if around(place).is_some() && !has_messages {
             wrong.add(path, format!("{place:?} is in the message around a record, which takes `each` in codec.ndjson"));
+        } else if matches!(self.codec, Codec::Lines(_)) && place.starts_with('/') {
+            let fix = "use the codec ndjson, or \"\" for the whole line";
+            wrong.add(path, format!("{place:?} would always be NULL, because the codec lines reads plain text; {fix}"));
         } else {
             check_pointer(path, around(place).unwrap_or(place), wrong);
         }
@@ -113,5 +124,9 @@ fn check_pointer(path: &str, pointer: &str, wrong: &mut Complaints) {
         );
     } else if pointer.contains('\0') {
         wrong.add(path, "holds a NUL character, which a database cannot keep");
+    } else if let parts = pointer.matches('/').count()
+        && parts > MAX_POINTER_PARTS
+    {
+        wrong.add(path, format!("the pointer has {parts} parts; a record is nested at most {MAX_POINTER_PARTS} deep"));
     }
 }

@@ -40,6 +40,10 @@ pub const FRESHNESS_MIN: Duration = Duration::from_secs(1);
 pub const EVERY_MIN: Duration = Duration::from_secs(1);
 /// So many places of a record can decide whether it is stored.
 pub const WHERE_MAX: usize = 64;
+/// The most parts that a JSON pointer may have, which is also the deepest nesting of a record.
+pub const MAX_POINTER_PARTS: usize = 127;
+/// The most columns or fields that a sink may have. SQLite allows this many, and PostgreSQL 1,600.
+pub const MAX_COLUMNS: usize = 2_000;
 /// The heaviest a flow may be.
 pub const WEIGHT_MAX: i64 = 1_000_000;
 
@@ -320,5 +324,42 @@ mod tests {
         for bad in ["", "5", "s", "5 s", "1d", "99999999999999999999h"] {
             assert!(bad.parse::<Span>().is_err(), "{bad}");
         }
+    }
+
+    fn problems(codec: &str, table: &str, columns: &str) -> Vec<String> {
+        let text = format!(
+            r#"{{"id": "a", "source": {{"tcp": {{"address": "h:1"}}}}, "codec": {codec},
+                 "sink": {{"sqlite": {{"path": "f", "table": "{table}", "columns": {columns}}}}}}}"#
+        );
+        document(&text).check().err().unwrap_or_default().iter().map(ToString::to_string).collect()
+    }
+
+    #[test]
+    fn a_pointer_deeper_than_any_record_is_refused_wherever_it_is() {
+        for (parts, is_refused) in [(MAX_POINTER_PARTS, false), (MAX_POINTER_PARTS + 1, true), (30_000, true)] {
+            let pointer = "/a".repeat(parts);
+            let codec = format!(r#"{{"ndjson": {{"position": "{pointer}", "each": "{pointer}", "where": {{"^{pointer}": 1}}}}}}"#);
+            let found = problems(&codec, "t", &format!(r#"{{"c": "{pointer}"}}"#));
+            assert_eq!(found.len(), if is_refused { 4 } else { 0 }, "{parts}");
+            assert!(found.iter().all(|problem| problem.ends_with("at most 127 deep")));
+        }
+    }
+
+    #[test]
+    fn too_many_columns_are_one_problem() {
+        let columns: Vec<String> = (0..=MAX_COLUMNS).map(|n| format!(r#""c{n}": """#)).collect();
+        let found = problems(r#"{"ndjson": {}}"#, "t", &format!("{{{}}}", columns.join(",")));
+        assert_eq!(found, ["sink.sqlite: has 2001 columns; the limit is 2000"]);
+    }
+
+    #[test]
+    fn plain_lines_have_no_fields() {
+        let found = problems(r#"{"lines": {}}"#, "t", r#"{"lat": "/lat", "raw": ""}"#);
+        assert!(matches!(&found[..], [only] if only.contains("lat") && only.contains("ndjson")), "{found:?}");
+    }
+
+    #[test]
+    fn tenures_own_sqlite_tables_are_refused_in_any_letter_case() {
+        assert!(problems(r#"{"lines": {}}"#, "TENURE_FLOW_FENCE", "{}")[0].contains("Tenure's own"));
     }
 }

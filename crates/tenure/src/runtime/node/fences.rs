@@ -72,13 +72,8 @@ impl Shell {
     }
 
     pub(super) fn look(&self, flows: Vec<(FlowId, Arc<InboxOrder>)>) {
-        let mut asked: Vec<(FlowId, Arc<Spec>)> = Vec::new();
-        for (flow, order) in flows {
-            match order.flow.document.clone().check() {
-                Ok(spec) => asked.push((flow, Arc::new(spec))),
-                Err(_) => self.tell(Input::Looked(flow, FenceLook::Silence)),
-            }
-        }
+        let spec = |order: &InboxOrder| Arc::new(order.flow.document.clone().into_fence_spec());
+        let asked: Vec<(FlowId, Arc<Spec>)> = flows.into_iter().map(|(flow, order)| (flow, spec(&order))).collect();
         let names: Vec<FlowId> = asked.iter().map(|(flow, _)| flow.clone()).collect();
         let (to_node, looking) = (self.to_node.clone(), self.pipelines.connectors().look(asked));
         let world = Arc::clone(self.pipelines.data());
@@ -121,9 +116,7 @@ impl Closer {
     }
 
     async fn close(&self, flow: &FlowId, token: Token, document: &Document, patience: Duration) -> Closed {
-        let Ok(spec) = document.clone().check() else {
-            return Closed::Failed(Reason::new(Code::SinkRefuses, "this node's version refuses the document"));
-        };
+        let spec = document.clone().into_fence_spec();
         let sink = SinkLabel(&spec.sink).to_string();
         let (on_lease_loss, validity) = (spec.on_lease_loss(), self.validity.clone());
         let (holder, origin) = (self.holder, self.origin);

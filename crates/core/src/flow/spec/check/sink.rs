@@ -1,10 +1,14 @@
 //! What is wrong with a document's sink.
 
-use super::Complaints;
-use crate::flow::spec::{Column, Document, FieldType, HttpSink, MongoDbSink, Sink, Text, placeholders};
+use super::{Complaints, sql_type};
+use crate::flow::spec::{Column, Document, FieldType, HttpSink, MAX_COLUMNS, MongoDbSink, Sink, Text, placeholders};
 
 impl Document {
     pub(super) fn check_sink(&self, wrong: &mut Complaints) {
+        if let Some(table) = self.sink.table().filter(|table| table.columns.len() > MAX_COLUMNS) {
+            let message = format!("has {} columns; the limit is {MAX_COLUMNS}", table.columns.len());
+            return wrong.add(format!("sink.{}", self.sink.kind()), message);
+        }
         let (name, table, columns) = match &self.sink {
             Sink::Postgres(s) => ("postgres", &s.table, &s.columns),
             Sink::Sqlite(s) => {
@@ -22,7 +26,9 @@ impl Document {
         if parts.len() > parts_max || !parts.iter().all(|p| is_sql_name(p)) {
             wrong.add(format!("sink.{name}.table"), format!("{table:?} is not a table name: letters, digits and '_', not starting with a digit, at most 63 characters"));
         }
-        if parts.last().is_some_and(|t| t.starts_with("tenure_")) {
+        // SQLite ignores the case of names. PostgreSQL does not, because Tenure quotes them.
+        let folded = if name == "sqlite" { table.to_ascii_lowercase() } else { table.clone() };
+        if folded.rsplit('.').next().is_some_and(|table| table.starts_with("tenure_")) {
             wrong.add(format!("sink.{name}.table"), "tables that start with tenure_ are Tenure's own");
         }
         for (column, value) in columns {
@@ -34,10 +40,10 @@ impl Document {
                 );
             }
             self.check_value(&path, value, wrong);
-            if value.sql_type().is_some_and(|t| !is_sql_type(t)) {
+            if value.sql_type().is_some_and(|t| !sql_type::is_valid(t)) {
                 wrong.add(
                     format!("{path}.type"),
-                    "is not a type name such as bigint, double precision or numeric(10,2)",
+                    "is not a type name such as bigint, double precision, numeric(10,2), text[] or public.mood",
                 );
             }
         }
@@ -97,10 +103,4 @@ fn is_sql_name(name: &str) -> bool {
     name.len() <= 63
         && name.bytes().next().is_some_and(|b| b.is_ascii_alphabetic() || b == b'_')
         && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_')
-}
-
-fn is_sql_type(name: &str) -> bool {
-    name.len() <= 63
-        && name.bytes().next().is_some_and(|b| b.is_ascii_alphabetic())
-        && name.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'_' | b' ' | b'(' | b')' | b','))
 }

@@ -1,0 +1,87 @@
+//! What a column's `type` may be. It is pasted into `CREATE TABLE`, so it must not be able to end its column.
+
+/// A schema, a type of the longest name and their modifiers fit.
+const MAX_LENGTH: usize = 160;
+
+/// Words that start an expression, or that refer to another table.
+const FORBIDDEN_WORDS: [&str; 6] = ["as", "check", "default", "generated", "references", "select"];
+
+/// True for words, such as `double precision` or `bigint primary key`, with these parts: a schema before the first
+/// word, one list of modifiers such as `(10,2)` or `(Point,4326)`, and array brackets.
+pub(super) fn is_valid(text: &str) -> bool {
+    let (name, modifiers, rest) = match text.split_once('(') {
+        None => (text, None, ""),
+        Some((name, rest)) => match rest.split_once(')') {
+            Some((modifiers, rest)) => (name, Some(modifiers), rest),
+            None => return false,
+        },
+    };
+    let name = name.split_once('.').filter(|(schema, _)| is_word(schema)).map_or(name, |(_, name)| name);
+    text.len() <= MAX_LENGTH
+        && name.starts_with(|c: char| c.is_ascii_alphabetic())
+        && modifiers.is_none_or(|list| list.split(',').all(|it| is_word(it.trim().trim_start_matches('-'))))
+        && [name, rest].into_iter().all(is_words_and_brackets)
+}
+
+fn is_word(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_')
+}
+
+fn is_words_and_brackets(text: &str) -> bool {
+    let is_allowed = |word: &str| is_word(word) && !FORBIDDEN_WORDS.iter().any(|it| it.eq_ignore_ascii_case(word));
+    let is_words = |text: &str| text.split(' ').filter(|word| !word.is_empty()).all(is_allowed);
+    let mut parts = text.split('[');
+    let closes = |part: &str| {
+        part.split_once(']').is_some_and(|(size, rest)| size.bytes().all(|b| b.is_ascii_digit()) && is_words(rest))
+    };
+    parts.next().is_some_and(is_words) && parts.all(closes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn arrays_schemas_and_modifiers_are_types() {
+        for name in [
+            "bigint",
+            "double precision",
+            "numeric(10, 2)",
+            "numeric(5,-2)",
+            "timestamp(3) with time zone",
+            "text[]",
+            "varchar(10)[3][]",
+            "text ARRAY",
+            "public.mood",
+            "public.mood[]",
+            "geometry(Point,4326)",
+            "bigint primary key",
+            "text not null unique",
+        ] {
+            assert!(is_valid(name), "{name}");
+        }
+    }
+
+    #[test]
+    fn other_sql_is_no_type() {
+        for name in [
+            "",
+            "text, extra int",
+            "int) inherits (other",
+            "numeric(10,2), extra int",
+            "int default (pg_sleep(9))",
+            "int default nextval(1)",
+            "int check (false)",
+            "int references other",
+            "int as (1)",
+            "text[",
+            "text[a]",
+            "text]",
+            "int; drop table t",
+            "int --",
+            "a.b.c",
+        ] {
+            assert!(!is_valid(name), "{name}");
+        }
+    }
+}
