@@ -42,9 +42,10 @@ const REMEMBERED: isize = 16 * 1024;
 const COLUMNS: usize = 4;
 
 fn spec(codec: &str) -> Spec {
+    let [seq, first, odd] = if codec.contains("lines") { [""; 3] } else { ["/seq", "/a/0", "/~0~1"] };
     let json = format!(
         r#"{{"id": "a", "source": {{"tcp": {{"address": "h:1"}}}}, "codec": {codec}, "sink": {{"sqlite": {{"path": "x",
-            "table": "t", "columns": {{"seq": "/seq", "first": "/a/0", "odd": "/~0~1", "raw": ""}}}}}}}}"#
+            "table": "t", "columns": {{"seq": "{seq}", "first": "{first}", "odd": "{odd}", "raw": ""}}}}}}}}"#
     );
     serde_json::from_str::<Document>(&json).expect("a document").check().expect("a spec")
 }

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use memchr::{memchr, memchr2, memchr3, memrchr3};
+use memchr::{memchr, memchr2, memrchr3};
 
 use super::ndjson::{SEPARATOR, is_whole};
 use crate::record::REJECTED_KEEP;
@@ -21,6 +21,13 @@ pub(super) enum Line<'a> {
     },
 }
 
+impl Line<'_> {
+    /// A line of `length` bytes that is too long, and that starts with `start`.
+    pub(super) fn cut(start: &[u8], length: u64) -> Line<'static> {
+        Line::Long { head: start[..start.len().min(REJECTED_KEEP)].to_vec(), length }
+    }
+}
+
 /// Cuts a stream into lines. Holds nothing between lines, and never more than the longest allowed line.
 #[derive(Debug)]
 pub(super) struct Framer {
@@ -31,28 +38,37 @@ pub(super) struct Framer {
     max: usize,
     /// The byte that ends a line; none while that is still to be learned.
     end: Option<u8>,
+    is_json: bool,
+    /// Where the next line starts in `head`, while that holds lines from before their end was learned.
+    backlog: Option<u32>,
 }
 
 impl Framer {
-    /// Lines of up to `max` bytes, their end not counted.
+    /// Lines of text of up to `max` bytes, their end not counted. A carriage return ends a line until the first line
+    /// feed arrives.
     pub(super) fn new(max: u32) -> Framer {
-        Framer { head: Vec::new(), skipped: 0, max: max as usize, end: Some(b'\n') }
+        Framer { head: Vec::new(), skipped: 0, max: max as usize, end: None, is_json: false, backlog: None }
     }
 
     /// For JSON. Some feeds end their records with a carriage return, a NUL or a separator: the first one shows it.
     pub(super) fn of_json(max: u32) -> Framer {
-        Framer { end: None, ..Framer::new(max) }
+        Framer { is_json: true, ..Framer::new(max) }
+    }
+
+    /// Starts a message or a request body. Each has its own line ends, because each may come from another sender.
+    pub(super) fn start_message(&mut self, bytes: &[u8]) {
+        if self.unfinished() == 0 {
+            self.end = (!self.is_json && memchr(b'\n', bytes).is_some()).then_some(b'\n');
+        }
     }
 
     /// Takes the next line off `input`; none if its end is still to come (`input` is then used up).
     pub(super) fn next<'a>(&mut self, input: &mut &'a [u8]) -> Option<Line<'a>> {
-        let end = self.end.or_else(|| self.learn(input));
-        if let Some(at) = end.filter(|end| *end != b'\n').and_then(|end| memchr(end, &self.head)) {
-            // It came with an earlier chunk, and only now is it plain what it was.
-            let rest = self.head.split_off(at + 1);
-            self.head.pop();
-            let line = std::mem::replace(&mut self.head, rest);
-            return Some(if line.len() <= self.max { Line::Whole(line.into()) } else { long(line) });
+        let end = self.end.or_else(|| if self.is_json { self.learn(input) } else { self.end_of_text(input) });
+        if self.backlog.is_some()
+            && let Some(line) = end.and_then(|end| self.next_of_backlog(end))
+        {
+            return Some(line);
         }
         let Some(at) = end.and_then(|end| memchr(end, input)) else {
             self.keep(input);
@@ -64,8 +80,39 @@ impl Framer {
         Some(self.close(line))
     }
 
+    /// The next line that came with an earlier chunk, before its end was known to be one.
+    fn next_of_backlog(&mut self, end: u8) -> Option<Line<'static>> {
+        let from = self.backlog.take()? as usize;
+        let Some(length) = memchr(end, &self.head[from..]) else {
+            self.head = self.head.split_off(from);
+            return None;
+        };
+        self.backlog = Some((from + length + 1) as u32);
+        let line = self.head[from..from + length].to_vec();
+        Some(if line.len() <= self.max { Line::Whole(line.into()) } else { long(line) })
+    }
+
+    fn end_of_text(&mut self, input: &[u8]) -> Option<u8> {
+        let at = memchr2(b'\r', b'\n', input)?;
+        if input[at] == b'\n' {
+            self.end = Some(b'\n');
+        }
+        Some(input[at])
+    }
+
     /// Finds out how lines end, once the first end has come.
     fn learn(&mut self, input: &[u8]) -> Option<u8> {
+        let may_end = |byte: &u8| matches!(*byte, b'\n' | b'\r' | 0 | SEPARATOR);
+        if self.head.last() == Some(&b'\r') || input.iter().any(may_end) {
+            self.end = self.find_end(input, may_end);
+            if self.end.is_some_and(|end| end != b'\n') && self.unfinished() == self.head.len() as u64 {
+                (self.backlog, self.skipped) = (Some(0), 0);
+            }
+        }
+        self.end
+    }
+
+    fn find_end(&self, input: &[u8], may_end: impl Fn(&u8) -> bool) -> Option<u8> {
         // What came before may have had other ends; a record begins behind the last that there might have been.
         let (head, ended) = match self.head.split_last() {
             Some((b'\r', head)) => (head, input.first().is_some_and(|b| *b != b'\n')),
@@ -73,15 +120,12 @@ impl Framer {
         };
         let head = memrchr3(b'\r', 0, SEPARATOR, head).map_or(head, |at| &head[at + 1..]);
         if ended && is_whole(head) {
-            self.end = Some(b'\r');
-            return self.end;
+            return Some(b'\r');
         }
         let head = if ended { &[] } else { head };
         let mut from = 0;
-        self.end = loop {
-            let rest = &input[from..];
-            let ends = [memchr3(b'\n', b'\r', 0, rest), memchr2(b'\n', SEPARATOR, rest)];
-            let Some(at) = ends.into_iter().flatten().min().map(|at| at + from) else { break None };
+        loop {
+            let at = from + input[from..].iter().position(&may_end)?;
             let is_record = || {
                 let before = if from == 0 { head } else { &[] };
                 before.len() + at - from <= self.max && is_whole(&[before, &input[from..at]].concat())
@@ -92,13 +136,12 @@ impl Framer {
                 (end, _) if is_record() => break Some(end),
                 _ => from = at + 1,
             }
-        };
-        self.end
+        }
     }
 
-    /// True if nothing is under way and these bytes are no longer than a line may be.
-    pub(super) fn takes(&self, bytes: &[u8]) -> bool {
-        self.unfinished() == 0 && bytes.len() <= self.max
+    /// A whole message as one line.
+    pub(super) fn line_of<'a>(&self, bytes: &'a [u8]) -> Line<'a> {
+        if bytes.len() <= self.max { Line::Whole(bytes.into()) } else { Line::cut(bytes, bytes.len() as u64) }
     }
 
     /// What came of a line whose end has not come yet.
@@ -122,7 +165,7 @@ impl Framer {
             return self.take();
         }
         let line = chomp(rest);
-        if line.len() <= self.max { Line::Whole(line.into()) } else { long(rest.to_vec()) }
+        if line.len() <= self.max { Line::Whole(line.into()) } else { Line::cut(rest, rest.len() as u64) }
     }
 
     fn keep(&mut self, bytes: &[u8]) {
@@ -192,7 +235,7 @@ mod tests {
     #[test]
     fn a_line_within_one_chunk_is_not_copied() {
         let mut input = &b"one\r\ntwo\nthr"[..];
-        let mut framer = Framer::new(10);
+        let mut framer = Framer::of_json(10);
         assert!(matches!(framer.next(&mut input), Some(Line::Whole(Cow::Borrowed(b"one")))));
         assert!(matches!(framer.next(&mut input), Some(Line::Whole(Cow::Borrowed(b"two")))));
         assert_eq!(framer.next(&mut input), None);
@@ -211,7 +254,7 @@ mod tests {
     fn a_line_of_the_longest_length_fits_with_its_carriage_return() {
         for chunks in [&[&b"1234\r\n12345\n1234\n"[..]][..], &[b"1234", b"\r\n123", b"45\n1234\n"]] {
             let long = Line::Long { head: b"12345".to_vec(), length: 5 };
-            assert_eq!(cut(&mut Framer::new(4), chunks), [whole("1234"), long, whole("1234")]);
+            assert_eq!(cut(&mut Framer::of_json(4), chunks), [whole("1234"), long, whole("1234")]);
         }
     }
 
@@ -229,6 +272,12 @@ mod tests {
             [Line::Long { head: vec![b'x'; REJECTED_KEEP], length: 10 * 1024 * 1024 + 2 }, whole("next")]
         );
         assert_eq!(framer.head.capacity(), 0, "nothing is held between lines");
+    }
+
+    #[test]
+    fn text_lines_end_with_a_carriage_return_until_a_line_feed_arrives() {
+        assert_eq!(cut(&mut Framer::new(10), &[b"one\rtw", b"o\r"]), [whole("one"), whole("two")]);
+        assert_eq!(cut(&mut Framer::new(10), &[b"one\na\rb\r\n"]), [whole("one"), whole("a\rb")]);
     }
 
     proptest! {

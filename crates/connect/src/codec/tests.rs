@@ -4,11 +4,17 @@ use proptest::prelude::*;
 use tenure_core::flow::Document;
 
 use super::*;
+use crate::record::{Cell, Rows};
+
+const ROW: Decoded = Decoded { rows: 1, ..Decoded::NOTHING };
+const MOVED: Decoded = Decoded { has_moved: true, ..Decoded::NOTHING };
+const INCREASING: &str = r#"{"ndjson": {"position": {"at": "/seq", "order": "increasing"}}}"#;
 
 fn spec(codec: &str) -> Spec {
+    let pointer = if codec.contains("lines") { "" } else { "/seq" };
     let json = format!(
         r#"{{"id": "a", "source": {{"tcp": {{"address": "x:1"}}}}, "codec": {codec},
-             "sink": {{"sqlite": {{"path": "x", "table": "t", "columns": {{"seq": "/seq"}}}}}}}}"#
+             "sink": {{"sqlite": {{"path": "x", "table": "t", "columns": {{"seq": "{pointer}"}}}}}}}}"#
     );
     serde_json::from_str::<Document>(&json).unwrap().check().unwrap()
 }
@@ -28,8 +34,8 @@ fn rows<'a, const N: usize>(cells: [Cell<'a>; N]) -> Rows {
 #[test]
 fn a_json_line_becomes_a_row_and_its_position() {
     let spec = spec(r#"{"ndjson": {"position": "/seq"}}"#);
-    let (decoded, batch) = decode(&spec, &[b"{\"seq\": 7}\r\n \n\n{}\n"]);
-    assert_eq!(decoded, [Decoded::ROW; 2]);
+    let (decoded, batch) = decode(&spec, &[b"{\"seq\": 7}\r\n \n\n{\"seq\": null}\n"]);
+    assert_eq!(decoded, [Decoded { rows: 1, ..MOVED }, Decoded { lacks_position: true, ..ROW }]);
     assert_eq!((batch.rows, batch.position), (rows([Cell::Number("7"), Cell::Null]), Some(Position("7".into()))));
 }
 
@@ -64,7 +70,7 @@ fn a_bad_record_is_a_value_and_the_next_one_is_read() {
     let spec = spec(r#"{"ndjson": {"position": "/seq", "max_line": 20}}"#);
     let bytes = [&b"{\"seq\": \n"[..], b"{\"seq\":\"\xc3\"}\n", &[b'x'; 30], b"\n{\"seq\":[]}\n{\"seq\":1}\n"].concat();
     let (decoded, batch) = decode(&spec, &[&bytes]);
-    assert_eq!((decoded[4], decoded.len(), batch.rows), (Decoded::ROW, 5, rows([Cell::Number("1")])));
+    assert_eq!((decoded[4], decoded.len(), batch.rows), (Decoded { rows: 1, ..MOVED }, 5, rows([Cell::Number("1")])));
     assert!(batch.rejected[0].error.starts_with("not JSON"));
     assert!(batch.rejected[1].error.starts_with("not UTF-8"));
     assert_eq!(batch.rejected[2].length, 30);
@@ -73,23 +79,27 @@ fn a_bad_record_is_a_value_and_the_next_one_is_read() {
 
 /// One message, as a WebSocket brings it.
 fn message(spec: &Spec, text: &str) -> (Decoded, Batch) {
-    let (mut decoder, mut batch) = (Decoder::new(spec, None), Batch::default());
-    if let Some(decoded) = decoder.message(text.as_bytes(), &mut batch) {
-        return (decoded, batch);
+    let mut batch = Batch::default();
+    (decode_message(&mut Decoder::new(spec, None), text, &mut batch), batch)
+}
+
+fn decode_message(decoder: &mut Decoder, text: &str, batch: &mut Batch) -> Decoded {
+    if let Some(decoded) = decoder.message(text.as_bytes(), batch) {
+        return decoded;
     }
     let (mut rest, mut all) = (text.as_bytes(), Decoded::default());
-    while let Some(decoded) = decoder.next(&mut rest, &mut batch) {
+    while let Some(decoded) = decoder.next(&mut rest, batch) {
         all += decoded;
     }
-    all += decoder.end_record(&mut batch).unwrap_or_default();
-    (all, batch)
+    all += decoder.end_record(batch).unwrap_or_default();
+    all
 }
 
 #[test]
 fn each_element_of_an_array_is_a_record() {
     let top = spec(r#"{"ndjson": {"each": "", "position": "/seq"}}"#);
     let (decoded, batch) = message(&top, r#"[{"seq": 1}, {"seq": {}}, {"seq":2}]"#);
-    assert_eq!(decoded, Decoded { rows: 2, rejected: 1, ..Decoded::default() });
+    assert_eq!(decoded, Decoded { rows: 2, rejected: 1, ..MOVED });
     assert_eq!(
         (batch.rows, batch.position),
         (rows([Cell::Number("1"), Cell::Number("2")]), Some(Position("2".into())))
@@ -126,7 +136,7 @@ fn a_record_takes_from_its_message_what_stands_around_it() {
 }
 
 #[test]
-fn only_wanted_records_are_rows_and_the_others_move_no_position() {
+fn only_wanted_records_are_rows_and_the_others_move_the_position_too() {
     let spec = spec(r#"{"ndjson": {"position": "/seq", "where": {"/type": ["trade", 7], "/error": null}}}"#);
     let lines = [
         r#"{"type": "trade", "seq": 1}"#,
@@ -134,13 +144,14 @@ fn only_wanted_records_are_rows_and_the_others_move_no_position() {
         r#"{"seq": 98}"#,
         r#"{"type": "trade", "error": {}, "seq": 97}"#,
         r#"{"type": "7", "error": null, "seq": 2}"#,
+        r#"{"type": "heartbeat", "seq": 3}"#,
         r#"{"type": "x", "seq": true}"#,
     ];
     let (decoded, batch) = message(&spec, &lines.join("\n"));
-    assert_eq!(decoded, Decoded { rows: 2, unwanted: 4, ..Decoded::default() });
+    assert_eq!(decoded, Decoded { rows: 2, unwanted: 5, ..MOVED });
     assert_eq!(
         (batch.rows, batch.position),
-        (rows([Cell::Number("1"), Cell::Number("2")]), Some(Position("2".into())))
+        (rows([Cell::Number("1"), Cell::Number("2")]), Some(Position("3".into())))
     );
 }
 
@@ -174,7 +185,7 @@ fn a_last_record_without_its_line_break_counts_if_nothing_can_be_missing_of_it()
         assert_eq!(decoder.next(&mut &*text, &mut batch), None);
         decoder.close(&mut batch)
     };
-    assert_eq!(last(r#"{"ndjson": {}}"#, b"{\"seq\": 1} "), Some(Decoded::ROW));
+    assert_eq!(last(r#"{"ndjson": {}}"#, b"{\"seq\": 1} "), Some(ROW));
     for unsure in [&b"{\"seq\": 1"[..], b"12", b"\"a\"", b""] {
         assert_eq!(last(r#"{"ndjson": {}}"#, unsure), None);
     }
@@ -201,6 +212,19 @@ fn records_may_end_with_a_carriage_return_or_a_nul() {
 }
 
 #[test]
+fn each_body_has_its_own_line_ends() {
+    let (mut decoder, mut batch) = (Decoder::new(&spec(r#"{"ndjson": {}}"#), None), Batch::default());
+    for end in ["\r", "\n", "\0", "\r\n", "\x1e", "\n"] {
+        let body = format!("{{\"seq\":1}}{end}{{\"seq\":2}}{end}");
+        assert_eq!(
+            decode_message(&mut decoder, &body, &mut batch),
+            Decoded { rows: 2, ..Decoded::default() },
+            "{end:?}"
+        );
+    }
+}
+
+#[test]
 fn a_text_line_is_a_record_of_its_own() {
     let json = r#"{"id": "a", "source": {"tcp": {"address": "x:1"}}, "codec": {"lines": {}}, "sink": {"stdout": {}}}"#;
     let spec = serde_json::from_str::<Document>(json).unwrap().check().unwrap();
@@ -208,20 +232,51 @@ fn a_text_line_is_a_record_of_its_own() {
     assert_eq!(batch.rows, rows([Cell::Text("grüß dich"), Cell::Text("half ")]));
 }
 
+/// What becomes of each record, as a letter: `n`ew row, `l`ate row, `r`epeat, `x` for rejected. A record is written as
+/// its position and an optional letter, and `|` is a reconnect.
+fn outcomes(stored: Option<&str>, records: &str) -> String {
+    let mut decoder = Decoder::new(&spec(INCREASING), stored.map(|text| Position(text.into())));
+    let outcome = |record: &str| {
+        if record == "|" {
+            decoder.reconnect(None);
+            return '|';
+        }
+        let line = format!("{{\"seq\":{},\"name\":\"{record}\"}}\n", record.trim_end_matches(char::is_alphabetic));
+        match decoder.next(&mut line.as_bytes(), &mut Batch::default()).unwrap() {
+            Decoded { late: 1, .. } => 'l',
+            Decoded { rows: 1, .. } => 'n',
+            Decoded { repeated: 1, .. } => 'r',
+            _ => 'x',
+        }
+    };
+    records.split(' ').map(outcome).collect()
+}
+
 #[test]
 fn a_feed_that_resumes_inclusively_repeats_itself() {
-    let spec = spec(r#"{"ndjson": {"position": {"at": "/seq", "order": "increasing"}}}"#);
-    let mut repeats = Repeats::above(&spec, Some(Position("9".into())));
-    let known = ["8", "9", "10", "10", "11"].map(|text| {
-        let mark = Mark { kind: PositionKind::Number, text: text.into() };
-        let known = repeats.knows(&mark);
-        if !known {
-            repeats.goes_on_to(&mark);
-            repeats.settle();
-        }
-        known
-    });
-    assert_eq!(known, [true, true, false, true, false]);
+    assert_eq!(outcomes(Some("9"), "8 9 10 10 11"), "rrnrn");
+    assert_eq!(outcomes(None, "1 2 | 1 2 3"), "nn|rrn");
+}
+
+#[test]
+fn a_late_record_and_one_with_an_equal_position_are_stored_once() {
+    assert_eq!(outcomes(None, "1 3 2 2 4"), "nnlrn");
+    assert_eq!(outcomes(None, "1a 1b 2a 2b 2b"), "nlnlr");
+    assert_eq!(outcomes(None, "1a | 1a 1b 2a"), "n|rln");
+    assert_eq!(outcomes(None, "1 3 | 2 3 4"), "nn|lrn");
+}
+
+#[test]
+fn a_record_that_an_earlier_holder_may_have_stored_is_rejected() {
+    assert_eq!(outcomes(Some("5"), "6 4"), "nx");
+    assert_eq!(outcomes(Some("5"), "5 4"), "rx");
+    assert_eq!(outcomes(Some("5"), "5a 5b 6"), "rxn");
+}
+
+#[test]
+fn a_record_that_is_older_than_the_history_is_rejected_and_not_dropped() {
+    let records: Vec<String> = (2..300).chain([1, 2]).map(|seq| seq.to_string()).collect();
+    assert!(outcomes(None, &records.join(" ")).ends_with("nxx"));
 }
 
 #[test]
@@ -230,13 +285,13 @@ fn records_of_one_message_may_have_any_order_and_one_number() {
     let (mut decoder, mut batch) = (Decoder::new(&spec, Some(Position("1".into()))), Batch::default());
     let mut read = |text: &str| decoder.next(&mut text.as_bytes(), &mut batch).unwrap();
     assert_eq!(read("[{\"seq\":3},{\"seq\":2},{\"seq\":2},{\"seq\":1}]\n").rows, 3);
-    assert_eq!(read("[{\"seq\":5},{\"seq\":4},{\"seq\":3}]\n"), Decoded { rows: 2, repeated: 1, ..Decoded::default() });
+    assert_eq!(read("[{\"seq\":5},{\"seq\":4},{\"seq\":3}]\n"), Decoded { rows: 2, repeated: 1, ..MOVED });
     assert_eq!(batch.position, Some(Position("5".into())));
 }
 
 #[test]
 fn numbers_may_be_texts() {
-    let spec = spec(r#"{"ndjson": {"position": {"at": "/seq", "order": "increasing"}}}"#);
+    let spec = spec(INCREASING);
     let (decoded, batch) = decode(&spec, &[b"{\"seq\":\"99\"}\n{\"seq\":\"100\"}\n{\"seq\":\"99\"}\n"]);
     assert_eq!(decoded.last().unwrap().repeated, 1);
     assert_eq!(batch.position, Some(Position("100".into())));
@@ -259,11 +314,10 @@ fn a_column_that_is_never_found_is_told_after_a_thousand_rows_and_until_it_is_fo
 
 #[test]
 fn a_feed_that_sends_again_has_not_gone_back_until_it_had_gone_on() {
-    let spec = spec(r#"{"ndjson": {"position": {"at": "/seq", "order": "increasing"}}}"#);
+    let spec = spec(INCREASING);
     let mut decoder = Decoder::new(&spec, Some(Position("9".into())));
     let mut went_back = |seq: u64| {
-        decoder.next(&mut format!("{{\"seq\":{seq}}}\n").as_bytes(), &mut Batch::default()).unwrap();
-        decoder.went_back()
+        decoder.next(&mut format!("{{\"seq\":{seq}}}\n").as_bytes(), &mut Batch::default()).unwrap().behind > 0
     };
     assert!(!went_back(8) && !went_back(9));
     went_back(10);
@@ -275,7 +329,7 @@ fn a_feed_that_numbers_each_day_anew_loses_nothing() {
     let spec = spec(r#"{"ndjson": {"position": {"at": "/seq", "session": "/day", "order": "increasing"}}}"#);
     let (_, batch) = decode(
         &spec,
-        &[b"{\"seq\":8,\"day\":\"a\"}\n{\"day\":\"a\",\"seq\":9}\n{\"seq\":9,\"day\":\"a\"}\n{\"seq\":1,\"day\":\"b\"}\n"],
+        &[b"{\"seq\":8,\"day\":\"a\"}\n{\"day\":\"a\",\"seq\":9}\n{\"day\":\"a\",\"seq\":9}\n{\"seq\":1,\"day\":\"b\"}\n"],
     );
     assert_eq!(batch.rows, rows([Cell::Number("8"), Cell::Number("9"), Cell::Number("1")]));
     assert_eq!(batch.position, Some(Position(r#"["b",1]"#.into())));
@@ -285,8 +339,8 @@ fn a_feed_that_numbers_each_day_anew_loses_nothing() {
 #[test]
 fn opaque_positions_are_never_repeats() {
     let spec = spec(r#"{"ndjson": {"position": "/seq"}}"#);
-    let repeats = Repeats::above(&spec, Some(Position("9".into())));
-    assert!(!repeats.knows(&Mark { kind: PositionKind::Number, text: "9".into() }));
+    let mut decoder = Decoder::new(&spec, Some(Position("9".into())));
+    assert_eq!(decoder.next(&mut &b"{\"seq\":9}\n"[..], &mut Batch::default()), Some(Decoded { rows: 1, ..MOVED }));
 }
 
 proptest! {
