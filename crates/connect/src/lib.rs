@@ -15,6 +15,7 @@ mod attempts;
 mod certificate;
 pub mod codec;
 pub mod connectors;
+mod dates;
 pub mod descriptors;
 pub mod disk;
 pub mod gauge;

@@ -22,7 +22,11 @@ pub(crate) fn timestamp(text: &str, zoned: bool) -> Option<i64> {
 /// Milliseconds since 1970, or none if it is no time or an endless one. Without an offset it is UTC.
 #[cfg(feature = "mongodb")]
 pub(crate) fn unix_millis(text: &str) -> Option<i64> {
-    let micros = timestamp(text, true).filter(|micros| ![i64::MIN, i64::MAX].contains(micros))?;
+    let day_first = || match crate::dates::read(text, None)? {
+        crate::dates::Reading::Iso(iso) => timestamp(&iso, true),
+        crate::dates::Reading::Ambiguous | crate::dates::Reading::Impossible => None,
+    };
+    let micros = timestamp(text, true).or_else(day_first).filter(|micros| ![i64::MIN, i64::MAX].contains(micros))?;
     Some((micros + EPOCH_DAYS * DAY_MICROS).div_euclid(1000))
 }
 

@@ -53,6 +53,11 @@ pub const LATER: &[(&str, Release)] = &[
     ("source.websocket.tls_key", Release(0, 2, 0)),
     ("source.websocket.url.~{position|", Release(0, 2, 0)),
     ("supervision.reconnect", Release(0, 2, 0)),
+    ("sink.*.columns.*.date_order", Release(0, 3, 0)),
+    ("sink.*.columns.*.type.~.", Release(0, 3, 0)),
+    ("sink.*.columns.*.type.~-", Release(0, 3, 0)),
+    ("sink.*.columns.*.type.~[", Release(0, 3, 0)),
+    ("sink.mongodb.fields.*.date_order", Release(0, 3, 0)),
 ];
 
 /// How many nodes are named by a refusal.
@@ -128,7 +133,8 @@ fn used(document: &Document, known: Release) -> Vec<(&'static str, Release)> {
 }
 
 fn is_there(value: &Value, place: &str) -> bool {
-    let (key, rest) = place.split_once('.').map_or((place, None), |(key, rest)| (key, Some(rest)));
+    let parts = place.split_once('.').filter(|_| !place.starts_with('~'));
+    let (key, rest) = parts.map_or((place, None), |(key, rest)| (key, Some(rest)));
     let goes_on = |inner: &Value| rest.is_none_or(|rest| is_there(inner, rest));
     match value {
         Value::Object(map) if key == "*" => map.values().any(goes_on),
@@ -193,6 +199,15 @@ mod tests {
         let url = json!({ "env": "PG" });
         let empty = document(json!({ "postgres": { "url": url, "table": "t", "empty_as_null": true } }));
         assert!(refused(&empty, &["0.1.0"]).unwrap().contains("sink.postgres.empty_as_null"));
+    }
+
+    #[test]
+    fn new_column_options_and_types_wait_for_release_0_3_0() {
+        for column in [json!({ "at": "/d", "date_order": "dmy" }), json!({ "at": "/d", "type": "text[]" }), json!({ "at": "/d", "type": "public.mood" })] {
+            let document = sqlite(json!({ "columns": { "d": column } }));
+            assert!(refused(&document, &["0.2.0"]).is_some() && refused(&document, &["0.3.0"]).is_none(), "{column}");
+        }
+        assert_eq!(refused(&sqlite(json!({ "columns": { "d": { "at": "/d", "type": "text" } } })), &["0.2.0"]), None);
     }
 
     #[test]

@@ -3,6 +3,8 @@
 
 use std::{ops::Range, sync::Arc};
 
+use tenure_core::flow::{Reason, reason::Code};
+
 use super::{
     encode,
     table::{Layout, Way},
@@ -32,6 +34,8 @@ struct Encoding {
     ends: Vec<usize>,
     /// Rows that the table's columns cannot hold.
     unfit: Vec<RefusedRow>,
+    /// The notice about the first date with two readings.
+    notice: Option<Reason>,
 }
 
 /// Encodes the rows of a batch that were not encoded yet.
@@ -82,6 +86,11 @@ impl Encoded {
         fitted(&self.encoding.layout, self.rows.row(row))
     }
 
+    /// What a person should know about the values.
+    pub(super) fn notice(&self) -> Option<&Reason> {
+        self.encoding.notice.as_ref()
+    }
+
     pub(super) fn position(&self) -> Option<&str> {
         self.position.as_deref()
     }
@@ -95,12 +104,12 @@ impl Encoded {
 
 impl Encoding {
     fn new(layout: Arc<Layout>) -> Encoding {
-        Encoding { layout, bytes: Vec::new(), ends: Vec::new(), unfit: Vec::new() }
+        Encoding { layout, bytes: Vec::new(), ends: Vec::new(), unfit: Vec::new(), notice: None }
     }
 
     /// Encodes the rows that joined since.
     fn go_on(&mut self, rows: &Rows) {
-        let Encoding { layout, bytes, ends, unfit } = self;
+        let Encoding { layout, bytes, ends, unfit, notice } = self;
         if ends.is_empty() {
             bytes.reserve(rows.weight());
             ends.reserve(rows.len());
@@ -121,9 +130,24 @@ impl Encoding {
                 let error = format!("column {}: {wrong}", layout.columns[column]).into();
                 unfit.push(RefusedRow { row, error });
             }
+            if notice.is_none() && !matches!(layout.way, Way::Binary(_)) {
+                *notice = about_dates(layout, rows.row(row));
+            }
             ends.push(bytes.len());
         }
     }
+}
+
+fn about_dates(layout: &Layout, row: Row<'_>) -> Option<Reason> {
+    let mut cells = row.iter().zip(&layout.takes).zip(&layout.columns);
+    let (date, column) =
+        cells.find_map(|((cell, takes), column)| Some((text::ambiguous_date(cell, *takes)?, column)))?;
+    let detail = format!(
+        "column {column}: {} can be read day first or month first, and was stored according to the database's \
+         DateStyle; give the column `date_order: dmy` or `date_order: mdy`",
+        encode::shown(Cell::Text(date))
+    );
+    Some(Reason::new(Code::Notice, detail))
 }
 
 /// A row's cells as its table wants them.

@@ -1,6 +1,6 @@
 //! One flow's handle to its table.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use futures_util::future::BoxFuture;
 use tenure_core::{
@@ -32,6 +32,8 @@ pub(super) struct PostgresSink {
     /// The table as it was found last.
     pub(super) layout: Arc<Mutex<Option<Arc<Layout>>>>,
     pub(super) refusals: Refusals,
+    /// The first notice about this flow's values.
+    pub(super) notice: Arc<OnceLock<Reason>>,
 }
 
 impl PostgresSink {
@@ -66,6 +68,9 @@ impl PostgresSink {
             Ok(load) => Arc::new(load),
             Err(detail) => return Written::Failed(self.hub.shared.refusal(detail)),
         };
+        if let Some(notice) = load.notice() {
+            self.notice.get_or_init(|| notice.clone());
+        }
         let mut changes = 0;
         loop {
             let target = Arc::clone(&load.layout().target);
@@ -122,6 +127,6 @@ impl FlowSink for PostgresSink {
     }
 
     fn remark(&self) -> Option<Reason> {
-        self.hub.shared.noted().or_else(|| self.layout()?.remark.clone())
+        self.hub.shared.noted().or_else(|| self.layout()?.remark.clone()).or_else(|| self.notice.get().cloned())
     }
 }

@@ -14,7 +14,11 @@ use super::{
     kind::{Kind, Takes},
     timestamp::{self, timestamp, written},
 };
-use crate::{record::Cell, sink::rejected::json};
+use crate::{
+    dates::{self, Reading},
+    record::Cell,
+    sink::rejected::json,
+};
 
 /// Appends one row of COPY's text format: cells parted by tabs, closed by a newline; on an error nothing is
 /// left of it.
@@ -78,6 +82,15 @@ pub(super) fn is_for_the_server(cell: Cell<'_>, kind: Kind) -> bool {
     is_time && words(cell).is_some_and(timestamp::may_be_one)
 }
 
+/// A date in the cell whose day and month the server tells apart by its `DateStyle` alone.
+pub(super) fn ambiguous_date(cell: Cell<'_>, takes: Takes) -> Option<&str> {
+    let (Takes::One(kind) | Takes::Array(Some(kind)), Cell::Text(text) | Cell::Json(text)) = (takes, cell) else {
+        return None;
+    };
+    let is_time = matches!(kind, Kind::Timestamp | Kind::TimestampTz | Kind::Date);
+    is_time.then(|| text.split(['"', '{', ',']).find(|it| dates::read(it, None) == Some(Reading::Ambiguous)))?
+}
+
 /// Text without its quotes, everything else as it was written.
 fn plain(cell: Cell<'_>) -> Cow<'_, str> {
     if let Cell::Text(text) = cell { text.into() } else { json(cell) }
@@ -85,7 +98,14 @@ fn plain(cell: Cell<'_>) -> Cow<'_, str> {
 
 fn one(cell: Cell<'_>, kind: Kind) -> Result<Cow<'_, str>, String> {
     if let Err(wrong) = binary_cell(cell, kind, &mut Vec::new()) {
-        return if is_for_the_server(cell, kind) { any(cell) } else { Err(wrong) };
+        if !is_for_the_server(cell, kind) {
+            return Err(wrong);
+        }
+        return match words(cell).and_then(|text| dates::read(text, None)) {
+            Some(Reading::Iso(iso)) => any(Cell::Text(&iso)).map(|text| text.into_owned().into()),
+            Some(Reading::Impossible) => Err(format!("{wrong}; a date with dots is read day first")),
+            Some(Reading::Ambiguous) | None => any(cell),
+        };
     }
     // It fits, so each of these is there.
     let text = match kind {
@@ -206,6 +226,17 @@ mod tests {
         for unfit in ["", "n/a", "0000-00-00 00:00:00", "2026-02-30", "1782907200", "1\0"] {
             assert!(time(unfit).is_err(), "{unfit:?}");
         }
+    }
+
+    #[test]
+    fn only_a_date_with_two_readings_is_left_to_the_servers_date_style() {
+        let takes = Takes::One(Kind::Date);
+        let date = |text| text_cell(Cell::Text(text), takes).map(Option::unwrap);
+        for (text, sent) in [("05.01.2026", "2026-01-05"), ("13/01/2026", "2026-01-13"), ("05/01/2026", "05/01/2026")] {
+            assert_eq!(date(text).unwrap(), sent);
+            assert_eq!(ambiguous_date(Cell::Text(text), takes).is_some(), text == sent);
+        }
+        assert!(date("01.13.2026").unwrap_err().contains("day first"));
     }
 
     fn any_cell() -> impl Strategy<Value = (u8, String)> {

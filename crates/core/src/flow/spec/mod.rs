@@ -21,7 +21,7 @@ use crate::id::FlowId;
 pub use codec::{Codec, Lines, Ndjson, OrderedPosition, Position, PositionOrder, around};
 pub use secret::{HIDDEN, HasSecrets, Sealed, Secret};
 pub use sink::{
-    Column, Database, FieldType, HttpSink, MongoDbSink, OnConflict, ParamColumn, Postgres, Sink, Sqlite, Stdout, Table,
+    Column, Database, DateOrder, FieldType, HttpSink, MongoDbSink, OnConflict, ParamColumn, Postgres, Sink, Sqlite, Stdout, Table,
     TypedColumn,
 };
 pub use source::{Exec, HttpSource, Ingest, Readers, Source, SourceKind, Tcp, WebSocket};

@@ -226,6 +226,20 @@ pub struct TypedColumn {
     /// The SQL type if Tenure creates the table, such as `bigint`.
     #[serde(rename = "type", default, skip_serializing_if = "Option::is_none")]
     pub sql_type: Option<String>,
+    /// How to read a date such as `05/01/2026`, which is then stored as ISO 8601. A date with dots is always read day
+    /// first.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub date_order: Option<DateOrder>,
+}
+
+/// The order of day, month and year in a feed's dates.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum DateOrder {
+    /// Day first: `05/01/2026` is 5 January.
+    Dmy,
+    /// Month first: `05/01/2026` is 1 May.
+    Mdy,
 }
 
 impl Column {
@@ -240,6 +254,11 @@ impl Column {
     /// The name of the parameter, if the value is one.
     pub fn param(&self) -> Option<&str> {
         if let Column::Param(column) = self { Some(&column.param) } else { None }
+    }
+
+    /// The order of day and month, if one was given.
+    pub fn date_order(&self) -> Option<DateOrder> {
+        if let Column::Typed(column) = self { column.date_order } else { None }
     }
 
     /// The SQL type, if one was given.

@@ -33,7 +33,7 @@ impl Place {
             | ["source", _, "answers", _, "to", ..]
             | ["sink", _, "table" | "collection" | "on_conflict" | "empty_as_null"]
             | ["sink", _, "columns" | "fields", _]
-            | ["sink", _, "columns" | "fields", _, "at"] => Ok(Place::Plain),
+            | ["sink", _, "columns" | "fields", _, "at" | "date_order"] => Ok(Place::Plain),
             ["source", _, "hello" | "keepalive" | "answers" | "url" | "headers", ..] => Err(
                 "what is sent takes no column itself; write `params: { name: \"${column}\" }`, and {name} here, where \
                  it is escaped",
@@ -50,6 +50,7 @@ pub(super) fn sample(path: &[&str]) -> &'static str {
         Some("readers") => "many",
         Some("on_lease_loss") => "stop",
         Some("on_conflict") => "skip",
+        Some("date_order") => "dmy",
         Some("order") => "increasing",
         _ => "1",
     }

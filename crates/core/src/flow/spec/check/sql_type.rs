@@ -1,7 +1,7 @@
 //! What a column's `type` may be. It is pasted into `CREATE TABLE`, so it must not be able to end its column.
 
-/// A schema, a type of the longest name and their modifiers fit.
-const MAX_LENGTH: usize = 160;
+/// Nodes of release 0.2.0 accept no longer type.
+const MAX_LENGTH: usize = 63;
 
 /// Words that start an expression, or that refer to another table.
 const FORBIDDEN_WORDS: [&str; 6] = ["as", "check", "default", "generated", "references", "select"];

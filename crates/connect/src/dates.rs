@@ -1,0 +1,106 @@
+//! Dates that start with their day or month, such as `05.01.2026` and `1/5/26`.
+
+use std::ops::Range;
+
+use tenure_core::flow::spec::DateOrder;
+
+use crate::timestamp;
+
+/// What the date in a text means.
+#[derive(PartialEq, Eq, Debug)]
+pub(crate) enum Reading {
+    /// The text with its date in ISO 8601.
+    Iso(String),
+    /// Day and month could be swapped, and nothing says which comes first.
+    Ambiguous,
+    /// The calendar has no such day.
+    Impossible,
+}
+
+/// Reads the date in a text; none if it has no date of this kind. A date with dots is always read day first. Other
+/// dates are read in the given order, or without one in the only order that gives a real day.
+pub(crate) fn read(text: &str, order: Option<DateOrder>) -> Option<Reading> {
+    let (span, separator, [first, second, year]) = find(text)?;
+    let has_century = year.len() == 4;
+    let [first, second, year]: [u32; 3] = [first, second, year].map(|digits| digits.parse().unwrap_or_default());
+    // PostgreSQL draws the line between the centuries at the same year.
+    let year = if has_century { year } else { year + if year < 70 { 2000 } else { 1900 } };
+    let iso = |day, month| Some(format!("{year:04}-{month:02}-{day:02}")).filter(|it| timestamp::date(it).is_some());
+    let date =
+        match (if separator == '.' { Some(DateOrder::Dmy) } else { order }, iso(first, second), iso(second, first)) {
+            (Some(DateOrder::Dmy), date, _) | (Some(DateOrder::Mdy), _, date) => date,
+            // The year could be the first number, too.
+            (None, ..) if !has_century => return Some(Reading::Ambiguous),
+            (None, Some(one), Some(other)) if one != other => return Some(Reading::Ambiguous),
+            (None, one, other) => one.or(other),
+        };
+    let with = |date| Reading::Iso(format!("{}{date}{}", &text[..span.start], &text[span.end..]));
+    Some(date.map_or(Reading::Impossible, with))
+}
+
+/// The first three numbers with one separator between them, unless they start with a year.
+fn find(text: &str) -> Option<(Range<usize>, char, [&str; 3])> {
+    let bytes = text.as_bytes();
+    let starts_word = |at: &usize| *at == 0 || matches!(bytes[at - 1], b' ' | b'\t');
+    let mut starts = (0..bytes.len().min(MAX_OFFSET)).filter(|at| bytes[*at].is_ascii_digit()).filter(starts_word);
+    let (start, (length, separator, numbers)) = starts.find_map(|at| Some((at, three_numbers(&text[at..])?)))?;
+    let is_date = numbers[0].len() <= 2 && numbers[1].len() <= 2 && matches!(numbers[2].len(), 2 | 4);
+    is_date.then_some((start..start + length, separator, numbers))
+}
+
+/// A date may follow a weekday or a time, but not a long text.
+const MAX_OFFSET: usize = 40;
+
+/// Their length in bytes, their separator, and their digits.
+fn three_numbers(text: &str) -> Option<(usize, char, [&str; 3])> {
+    fn number(text: &str) -> Option<(&str, &str)> {
+        Some(text.split_at(text.bytes().take_while(u8::is_ascii_digit).count())).filter(|(it, _)| !it.is_empty())
+    }
+    let (first, rest) = number(text)?;
+    let separator = rest.chars().next().filter(|it| matches!(it, '.' | '/' | '-' | ' '))?;
+    let (second, rest) = number(rest[1..].trim_start_matches(' '))?;
+    let (third, rest) = number(rest.strip_prefix(separator)?.trim_start_matches(' '))?;
+    let rest = rest.strip_prefix('.').filter(|it| it.is_empty() || it.starts_with(' ')).unwrap_or(rest);
+    (separator != ' ' || third.len() == 4).then_some((text.len() - rest.len(), separator, [first, second, third]))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{
+        DateOrder::{Dmy, Mdy},
+        *,
+    };
+
+    fn iso(text: &str) -> Option<Reading> {
+        Some(Reading::Iso(text.to_owned()))
+    }
+
+    #[test]
+    fn a_date_with_dots_is_never_read_month_first() {
+        for order in [None, Some(Dmy), Some(Mdy)] {
+            for text in ["05.01.2026", "5.1.2026", "5. 1. 2026.", "05.01.26"] {
+                assert_eq!(read(text, order), iso("2026-01-05"), "{text}");
+            }
+            assert_eq!(read("Mon 13.01.2026 10:30", order), iso("Mon 2026-01-13 10:30"));
+            assert_eq!(read("01.13.2026", order), Some(Reading::Impossible));
+        }
+    }
+
+    #[test]
+    fn other_dates_need_an_order_if_they_have_two_readings() {
+        for text in ["05/01/2026", "5-1-2026", "05 01 2026", "05/01/26"] {
+            let readings = [None, Some(Dmy), Some(Mdy)].map(|order| read(text, order));
+            assert_eq!(readings, [Some(Reading::Ambiguous), iso("2026-01-05"), iso("2026-05-01")], "{text}");
+        }
+        assert_eq!([read("13/01/2026", None), read("01/13/2026", None)], [iso("2026-01-13"), iso("2026-01-13")]);
+        assert_eq!(read("03/03/2026", None), iso("2026-03-03"));
+        assert_eq!(read("13/01/2026", Some(Mdy)), Some(Reading::Impossible));
+    }
+
+    #[test]
+    fn other_spellings_are_left_alone() {
+        for text in ["2026-01-05", "2026/01/05 10.30.15", "2026.01.05", "5 Jan 2026", "20260105", "", "n/a", "1.5"] {
+            assert_eq!(read(text, Some(Dmy)), None, "{text}");
+        }
+    }
+}
