@@ -9,7 +9,7 @@ use tenure_core::{
     flow::{
         Reason,
         reason::Code,
-        spec::{Codec, HttpSink, Text},
+        spec::{Codec, HttpSink, Secret, Text},
     },
     grant::Validity,
 };
@@ -27,13 +27,39 @@ use crate::{
 };
 
 pub(in crate::sink) struct HttpReceiver {
-    uri: Uri,
-    headers: HeaderMap,
+    sink: HttpSink,
+    content_type: &'static str,
     client: HttpClient,
     files: Files,
     world: Arc<dyn World>,
     /// Kept between two batches; a try that is given up takes it along.
-    idle: tokio::sync::Mutex<Option<Connection>>,
+    idle: tokio::sync::Mutex<Option<(Uri, Connection)>>,
+}
+
+/// The URL and the headers, with their secrets as they are now.
+struct Target {
+    uri: Uri,
+    headers: HeaderMap,
+}
+
+impl Target {
+    /// Reads the files of secrets.
+    fn of(sink: &HttpSink, content_type: &str) -> Result<Target, Reason> {
+        let value = |text: &Text| match text {
+            Text::Plain(text) | Text::Literal { text } => Ok(text.clone()),
+            Text::Secret(place) => secret::resolve(place),
+        };
+        let uri = value(&sink.url)?
+            .parse()
+            .map_err(|error| Reason::new(Code::SinkRefuses, format!("the sink's url: {error}")))?;
+        let mut headers = vec![("content-type", content_type.to_owned())];
+        headers.extend(basic(&uri).map(|user| ("authorization", user)));
+        for (name, text) in &sink.headers {
+            headers.push((name, value(text)?));
+        }
+        let headers = header_map(headers.into_iter()).map_err(|reason| Reason { code: Code::SinkRefuses, ..reason })?;
+        Ok(Target { uri, headers })
+    }
 }
 
 impl HttpReceiver {
@@ -44,22 +70,13 @@ impl HttpReceiver {
         trust: Trust,
         world: Arc<dyn World>,
     ) -> Result<HttpReceiver, Reason> {
-        let value = |text: &Text| match text {
-            Text::Plain(text) | Text::Literal { text } => Ok(text.clone()),
-            Text::Secret(place) => secret::resolve(place),
-        };
-        let uri = value(&sink.url)?
-            .parse()
-            .map_err(|error| Reason::new(Code::SinkRefuses, format!("the sink's url: {error}")))?;
-        let kind = if matches!(codec, Codec::Lines(_)) { "text/plain; charset=utf-8" } else { "application/x-ndjson" };
-        let mut headers = vec![("content-type", kind.to_owned())];
-        headers.extend(basic(&uri).map(|user| ("authorization", user)));
-        for (name, text) in &sink.headers {
-            headers.push((name, value(text)?));
-        }
+        let content_type =
+            if matches!(codec, Codec::Lines(_)) { "text/plain; charset=utf-8" } else { "application/x-ndjson" };
+        // A flow whose secret is missing does not start reading.
+        Target::of(sink, content_type)?;
         Ok(HttpReceiver {
-            uri,
-            headers: header_map(headers.into_iter()).map_err(|reason| Reason { code: Code::SinkRefuses, ..reason })?,
+            sink: sink.clone(),
+            content_type,
             client: HttpClient { reach: sink.reach.as_deref().map_or(Reach::Anywhere, Reach::public_and), trust },
             files: Files { ca: sink.tls_ca.clone(), ..Files::default() },
             world,
@@ -67,13 +84,32 @@ impl HttpReceiver {
         })
     }
 
-    async fn exchange(&self, key: &str, body: Bytes, until: &Validity) -> Result<hyper::http::response::Parts, Reason> {
+    /// Files are read for each request, because one attempt may outlive many tokens.
+    async fn target(&self) -> Result<Target, Reason> {
+        let is_file = |text: &Text| matches!(text, Text::Secret(Secret::File(_)));
+        if !self.sink.headers.values().chain([&self.sink.url]).any(is_file) {
+            return Target::of(&self.sink, self.content_type);
+        }
+        let (sink, content_type) = (self.sink.clone(), self.content_type);
+        let read = tokio::task::spawn_blocking(move || Target::of(&sink, content_type)).await;
+        read.unwrap_or_else(|error| {
+            Err(Reason::new(Code::SecretMissing, format!("secrets could not be read: {error}")))
+        })
+    }
+
+    async fn exchange(
+        &self,
+        target: &Target,
+        key: &str,
+        body: Bytes,
+        until: &Validity,
+    ) -> Result<hyper::http::response::Parts, Reason> {
         let mut request = Request::new(body);
         (*request.method_mut(), *request.uri_mut(), *request.headers_mut()) =
-            (Method::POST, self.uri.clone(), self.headers.clone());
+            (Method::POST, target.uri.clone(), target.headers.clone());
         request.headers_mut().extend(header_map([("idempotency-key", key)].into_iter())?);
         let (server, mut idle) = (crate::http::addressed(&mut request)?, self.idle.lock().await);
-        let mut connection = match idle.take().and_then(Connection::if_open) {
+        let mut connection = match idle.take().filter(|(uri, _)| *uri == target.uri).and_then(|(_, it)| it.if_open()) {
             Some(connection) => connection,
             None => {
                 Connection::open(&self.client, &server, self.files.clone(), Arc::clone(&self.world), until.clone())
@@ -83,7 +119,7 @@ impl HttpReceiver {
         let head = connection.send(request).await;
         let head = head.map_err(|error| Reason::new(Code::SinkUnreachable, format!("{}: {error}", server.address)))?;
         // A refusal may come before all of the request has left.
-        *idle = head.status.is_success().then_some(connection);
+        *idle = head.status.is_success().then(|| (target.uri.clone(), connection));
         Ok(head)
     }
 }
@@ -92,8 +128,9 @@ impl Receiver for HttpReceiver {
     /// Of the URL only the host is ever shown, and of an answer its status: the rest may hold a token.
     fn post<'a>(&'a self, key: &'a str, body: Bytes, until: &'a Validity) -> BoxFuture<'a, Result<(), NotAccepted>> {
         Box::pin(async move {
+            let target = self.target().await?;
             let head = self
-                .exchange(key, body, until)
+                .exchange(&target, key, body, until)
                 .await
                 .map_err(|reason| Reason { code: Code::SinkUnreachable, ..reason })?;
             let (code, remedy) = match head.status.as_u16() {
@@ -105,7 +142,7 @@ impl Receiver for HttpReceiver {
             let retry_after = head.headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok());
             let wait = Refusal { status: head.status.as_u16(), phrase: "", retry_after, location: None }.wait();
             let detail =
-                format!("the receiver at {} answers {}{remedy}", self.uri.host().unwrap_or_default(), head.status);
+                format!("the receiver at {} answers {}{remedy}", target.uri.host().unwrap_or_default(), head.status);
             Err(NotAccepted { reason: Reason::new(code, detail), wait: wait.unwrap_or_default() })
         })
     }
