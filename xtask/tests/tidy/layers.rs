@@ -127,13 +127,14 @@ fn only_one_place_reads_the_clock_for_decisions() {
 #[test]
 fn the_time_of_day_is_read_only_where_the_architecture_says() {
     let allowed = [
-        "crates/aws/",                          // signatures and credentials have dates
-        "crates/fleet/",                        // no part of a node
-        "crates/connect/src/source/refusal.rs", // `Retry-After`
-        "crates/tenure/src/calendar.rs",        // times for people, and the numbers of downtimes
-        "crates/tenure/src/cli/",               // times for people
-        "crates/tenure/src/identity/access.rs", // tokens end on a day
-        "crates/tenure/src/runtime/engine.rs",  // a restore's new numbers
+        "crates/aws/",                              // signatures and credentials have dates
+        "crates/fleet/",                            // no part of a node
+        "crates/connect/src/sink/rejected_file.rs", // when a record was rejected, for people
+        "crates/connect/src/source/refusal.rs",     // `Retry-After`
+        "crates/tenure/src/calendar.rs",            // times for people, and the numbers of downtimes
+        "crates/tenure/src/cli/",                   // times for people
+        "crates/tenure/src/identity/access.rs",     // tokens end on a day
+        "crates/tenure/src/runtime/engine.rs",      // a restore's new numbers
     ];
     Rule::within(&["crates/"])
         .without_tests()

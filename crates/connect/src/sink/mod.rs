@@ -1,6 +1,7 @@
 //! Where records become durable, under the fence.
 
 mod rejected;
+mod rejected_file;
 pub mod committer;
 pub mod committer_task;
 pub mod registry;

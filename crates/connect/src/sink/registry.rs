@@ -29,6 +29,7 @@ use super::{
     label::SinkLabel,
     postgres::PostgresHub,
     refusals::Refusals,
+    rejected_file::WithRejectedFile,
     sqlite::SqliteHub,
     stdout::StdoutHub,
 };
@@ -52,6 +53,7 @@ struct Registry {
     refusals: Refusals,
     trust: Trust,
     checkpoints: OnceLock<Arc<dyn Checkpoints>>,
+    rejected_dir: OnceLock<PathBuf>,
     /// Held while a hub starts, which may read files, so that no two start for one address.
     starting: Mutex<()>,
     /// Held for moments only: async threads take it too.
@@ -84,6 +86,7 @@ impl Sinks {
             refusals: Refusals::default(),
             trust: Trust::default(),
             checkpoints: OnceLock::new(),
+            rejected_dir: OnceLock::new(),
             starting: Mutex::default(),
             open: Mutex::default(),
         }))
@@ -93,6 +96,13 @@ impl Sinks {
     #[must_use]
     pub fn with_checkpoints(self, checkpoints: Arc<dyn Checkpoints>) -> Sinks {
         self.0.checkpoints.get_or_init(|| checkpoints);
+        self
+    }
+
+    /// The same, with a directory for the rejected records of sinks that have no table for them.
+    #[must_use]
+    pub fn with_rejected_dir(self, dir: PathBuf) -> Sinks {
+        self.0.rejected_dir.get_or_init(|| dir);
         self
     }
 
@@ -179,6 +189,14 @@ impl Registry {
 
     /// Reads files: not to be called where others wait.
     fn handle(&self, spec: &Spec) -> Result<Arc<dyn FlowSink>, Reason> {
+        let sink = self.bare_handle(spec)?;
+        Ok(match self.rejected_dir.get().filter(|_| spec.sink.table().is_none()) {
+            Some(dir) => Arc::new(WithRejectedFile::new(sink, dir, &spec.id)),
+            None => sink,
+        })
+    }
+
+    fn bare_handle(&self, spec: &Spec) -> Result<Arc<dyn FlowSink>, Reason> {
         let _within = self.runtime.enter();
         Ok(match &spec.sink {
             Sink::Sqlite(sqlite) => {
