@@ -1,7 +1,7 @@
 //! Feeds: whatever an upstream sends, in whatever chunks, becomes the same records, in bounded memory.
 
 use tenure_connect::{
-    codec::{Decoded, Decoder, Mark, POSITION_MAX, PositionKind, Repeats},
+    codec::{Decoded, Decoder, Mark, POSITION_MAX, PositionKind},
     record::{Batch, Position, REJECTED_KEEP, Rejected},
 };
 use tenure_core::flow::{Document, Spec};
@@ -140,14 +140,13 @@ pub(crate) fn position(data: &[u8]) {
 /// Positions that increase: what came is a repeat when it comes again.
 fn is_known_when_it_comes_again(kind: PositionKind, texts: [&str; 3]) {
     let spec = spec(r#"{"ndjson": {"position": {"at": "/seq", "order": "increasing"}}}"#);
-    let mut repeats = Repeats::above(&spec, None);
-    for text in texts {
-        let mark = Mark { kind, text: text.into() };
-        if !repeats.knows(&mark) {
-            repeats.goes_on_to(&mark);
-            repeats.settle();
-        }
-        assert!(repeats.knows(&mark), "{text} is new when it comes again");
+    let (mut decoder, mut batch) = (Decoder::new(&spec, None), Batch::default());
+    for text in texts.into_iter().filter(|text| text.len() <= POSITION_MAX && !text.contains('\0')) {
+        let value =
+            if kind == PositionKind::Number { text.to_owned() } else { serde_json::Value::from(text).to_string() };
+        let line = format!("{{\"seq\":{value}}}\n");
+        let [_, again] = [(); 2].map(|()| decoder.next(&mut line.as_bytes(), &mut batch).expect("a record"));
+        assert_eq!(again.rows, 0, "{text} is new when it comes again");
     }
 }
 

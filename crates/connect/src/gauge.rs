@@ -2,13 +2,16 @@
 
 use std::{
     sync::{
-        Arc, Mutex, OnceLock, PoisonError,
+        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
         atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering},
     },
     time::Duration,
 };
 
-use tenure_core::{flow::Reason, moment::Moment};
+use tenure_core::{
+    flow::{Reason, symptom::Symptom},
+    moment::Moment,
+};
 
 use crate::{record::Position, sink::FlowSink};
 
@@ -22,11 +25,11 @@ pub struct Gauge {
     pub settled: AtomicU64,
     /// Bad records kept aside.
     pub rejected: AtomicU64,
-    /// Records dropped because their position was not above the settled one.
+    /// Records dropped because they were stored before.
     pub repeated: AtomicU64,
     /// Records that the flow does not want; see the codec's `where`.
     pub unwanted: AtomicU64,
-    /// Bytes of records that had no end yet when their connection ended; they are dropped.
+    /// Bytes of records that had no end yet when their connection ended, and that the feed will send again.
     pub unfinished: AtomicU64,
     /// When the last record came, in milliseconds of the node's clock; 0 before the first. What is not wanted
     /// is none.
@@ -35,10 +38,14 @@ pub struct Gauge {
     pub writing: Since,
     /// Since when the feed has waited for a sink that is slow.
     pub slow: Since,
-    /// Since when all that comes has been there already.
+    /// Since when no record has been above the highest position.
     pub repeating: Since,
-    /// Whether any did of which the feed had gone further on its connection before.
+    /// Whether the latest of those was below a position that its own connection had passed.
     pub went_back: AtomicBool,
+    /// Whether records were stored whose position was not above every earlier one.
+    pub is_out_of_order: AtomicBool,
+    /// Set when the attempt ends, if it has got its feed further.
+    pub made_progress: AtomicBool,
     /// Since when what came is the beginning of one record.
     pub unended: Since,
     /// The first column, counted from 1, that was empty in every record so far; 0 if none was, or if too few
@@ -46,6 +53,14 @@ pub struct Gauge {
     pub empty_column: AtomicU64,
     sink: OnceLock<Arc<dyn FlowSink>>,
     position: Mutex<Option<Position>>,
+    quotes: Mutex<Option<Box<Quotes>>>,
+}
+
+/// What the upstream sent, without secrets. Most flows have nothing here.
+#[derive(Default)]
+struct Quotes {
+    symptom: Option<(Symptom, Moment)>,
+    rejected: Option<String>,
 }
 
 /// Since when something is so, if it is.
@@ -112,6 +127,32 @@ impl Gauge {
     /// The sink has made that position durable, or had it.
     pub(crate) fn reaches(&self, position: Position) {
         *self.position.lock().unwrap_or_else(PoisonError::into_inner) = Some(position);
+    }
+
+    /// What has been wrong with the messages since the last good record, and for how long.
+    pub fn symptom(&self, now: Moment) -> Option<(Symptom, Duration)> {
+        self.quotes().as_ref()?.symptom.clone().map(|(symptom, since)| (symptom, now.since(since)))
+    }
+
+    pub(crate) fn set_symptom(&self, now: Moment, symptom: Option<Symptom>) {
+        let mut quotes = self.quotes();
+        let known = &mut quotes.get_or_insert_default().symptom;
+        let continues = |new: &Symptom| known.as_ref().filter(|(old, _)| old.kind == new.kind && old.count <= new.count);
+        let since = symptom.as_ref().and_then(continues).map_or(now, |(_, since)| *since);
+        *known = symptom.map(|symptom| (symptom, since));
+    }
+
+    /// The latest record that the codec rejected, with its error.
+    pub fn last_rejected(&self) -> Option<String> {
+        self.quotes().as_ref()?.rejected.clone()
+    }
+
+    pub(crate) fn set_last_rejected(&self, quote: String) {
+        self.quotes().get_or_insert_default().rejected = Some(quote);
+    }
+
+    fn quotes(&self) -> MutexGuard<'_, Option<Box<Quotes>>> {
+        self.quotes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Whom to ask for a remark.

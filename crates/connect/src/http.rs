@@ -12,12 +12,13 @@ use std::{
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
+use encoding_rs::{Encoding, UTF_8};
 use http_body_util::Full;
 use hyper::{
     HeaderMap, Request, Response, Uri,
     body::{Body as _, Incoming},
     client::conn::http1,
-    header::{HOST, HeaderName, HeaderValue, USER_AGENT},
+    header::{CONNECTION, CONTENT_ENCODING, HOST, HeaderName, HeaderValue, USER_AGENT},
 };
 use hyper_util::rt::TokioIo;
 use percent_encoding::percent_decode_str;
@@ -26,7 +27,7 @@ use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpStream,
     task::JoinSet,
-    time::{Instant, timeout_at},
+    time::{Instant, timeout, timeout_at},
 };
 
 use crate::{
@@ -39,6 +40,9 @@ use crate::{
 
 /// What a connection reads at once, and the longest head of an answer. Feeds are many.
 const BUFFER_MAX: usize = 64 * 1024;
+
+/// The `User-Agent` of requests that name none.
+pub(crate) const AGENT: &str = concat!("tenure/", env!("CARGO_PKG_VERSION"));
 
 /// Calls web services. How long that may take is the caller's to say.
 #[derive(Clone)]
@@ -67,31 +71,50 @@ impl HttpClient {
     /// No answer has begun; why, naming the host and nothing else of the URL.
     pub async fn send(&self, request: Request<Bytes>, tls_ca: Option<&str>) -> Result<Response<HttpBody>, String> {
         let files = Files { ca: tls_ca.map(str::to_owned), ..Files::default() };
-        self.send_with(request, files).await.map_err(|reason| reason.detail)
+        self.send_with(request, files, None).await.map_err(|reason| reason.detail)
     }
 
-    /// The same with a certificate of one's own, and with a source's reasons.
+    /// The same with a certificate of one's own, with timeouts, and with a source's reasons.
     pub(crate) async fn send_with(
         &self,
         mut request: Request<Bytes>,
         files: Files,
+        timeouts: Option<Timeouts>,
     ) -> Result<Response<HttpBody>, Reason> {
         let to = addressed(&mut request)?;
+        request.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         let Destination { address, is_encrypted } = &to;
-        let stream = self.dial(&to).await?;
         let failed = |code, error: &dyn fmt::Display| Reason::new(code, format!("{address}: {error}"));
+        let Timeouts { connect, response } =
+            timeouts.unwrap_or(Timeouts { connect: Duration::MAX, response: Duration::MAX });
+        let not_connected = |_| failed(Code::SourceUnreachable, &format_args!("no connection within {connect:?}"));
+        let stream = timeout(connect, self.dial(&to)).await.map_err(not_connected)??;
         let server = stream.peer_addr().map_err(|error| failed(Code::SourceClosed, &error))?.ip();
         let answer = if *is_encrypted {
-            exchange(self.trust.encrypt(files, address, stream, || ()).await?, request, server).await
+            let encrypted = timeout(connect, self.trust.encrypt(files, address, stream, || ())).await;
+            timeout(response, exchange(encrypted.map_err(not_connected)??, request, server)).await
         } else {
-            exchange(stream, request, server).await
+            timeout(response, exchange(stream, request, server)).await
         };
+        let fix = "for a long poll or a slow stream, raise `source.http.response_timeout`";
+        let no_response =
+            |_| failed(Code::SourceUnreachable, &format_args!("connected, but no response within {response:?}; {fix}"));
+        let answer = answer.map_err(no_response)?;
         answer.map_err(|error| failed(if error.is_parse() { Code::SourceFailed } else { Code::SourceClosed }, &error))
     }
 
     pub(crate) async fn dial(&self, to: &Destination) -> Result<TcpStream, Reason> {
         dial_where(&to.address, |ip| self.reach.allows(ip, to.is_encrypted)).await
     }
+}
+
+/// How long the steps of a request may take.
+#[derive(Clone, Copy)]
+pub(crate) struct Timeouts {
+    /// To connect, and again for the TLS handshake.
+    pub(crate) connect: Duration,
+    /// From then until the response headers have arrived.
+    pub(crate) response: Duration,
 }
 
 /// Where a request goes.
@@ -112,8 +135,7 @@ pub(crate) fn addressed(request: &mut Request<Bytes>) -> Result<Destination, Rea
     let address = format!("{host}:{}", uri.port_u16().unwrap_or(if is_encrypted { 443 } else { 80 }));
     let named = HeaderValue::from_str(if uri.port().is_some() { &address } else { host });
     request.headers_mut().insert(HOST, named.map_err(|_| unusable())?);
-    let agent = HeaderValue::from_static(concat!("tenure/", env!("CARGO_PKG_VERSION")));
-    request.headers_mut().entry(USER_AGENT).or_insert(agent);
+    request.headers_mut().entry(USER_AGENT).or_insert(HeaderValue::from_static(AGENT));
     let target = uri.query().map_or_else(|| uri.path().to_owned(), |query| format!("{}?{query}", uri.path()));
     *request.uri_mut() = target.parse().map_err(|_| unusable())?;
 
@@ -129,6 +151,21 @@ pub(crate) fn header_map(all: impl Iterator<Item = (impl AsRef<str>, impl AsRef<
         headers.insert(HeaderName::try_from(name).map_err(|_| unfit())?, value.map_err(|_| unfit())?);
     }
     Ok(headers)
+}
+
+/// The encoding that a `Content-Type` names, unless that is UTF-8 or unknown.
+pub fn charset(content_type: &str) -> Option<&'static Encoding> {
+    let mut parameters = content_type.split(';').skip(1).filter_map(|parameter| parameter.split_once('='));
+    let (_, label) = parameters.find(|(name, _)| name.trim().eq_ignore_ascii_case("charset"))?;
+    Encoding::for_label_no_replacement(label.trim().trim_matches('"').as_bytes()).filter(|it| *it != UTF_8)
+}
+
+/// The content coding of a body, if it has one. Tenure unpacks none.
+pub(crate) fn content_coding(headers: &HeaderMap) -> Option<String> {
+    let values = headers.get_all(CONTENT_ENCODING).into_iter().filter_map(|value| value.to_str().ok());
+    let mut codings = values.flat_map(|value| value.split(',')).map(|coding| coding.trim().to_ascii_lowercase());
+    // Some servers say that there is none, or name their character set here.
+    codings.find(|coding| !["", "identity", "none", "utf-8", "utf8"].contains(&coding.as_str()))
 }
 
 /// The authorization of `user:password@` in a URL.

@@ -18,6 +18,7 @@ pub mod connectors;
 mod dates;
 pub mod descriptors;
 pub mod disk;
+pub mod encoding;
 pub mod gauge;
 pub mod http;
 pub mod keyring;

@@ -10,6 +10,8 @@ use std::{
 
 use tenure_core::id::FlowId;
 
+use crate::pipeline::CarryOvers;
+
 /// What a node's flows may hold together, in bytes of records. Their encoded form takes as much again. A
 /// flow's own window is far smaller; this counts when many of them wait for one database.
 pub const MEMORY_MAX: usize = 256 * 1024 * 1024;
@@ -19,8 +21,14 @@ pub const MEMORY_MAX: usize = 256 * 1024 * 1024;
 pub struct MemoryBudget {
     held: Arc<AtomicUsize>,
     most: usize,
+    between_attempts: Arc<BetweenAttempts>,
+}
+
+#[derive(Debug, Default)]
+struct BetweenAttempts {
     /// How many records a flow may hold when it starts again, if its last batch failed.
-    narrowed: Arc<Mutex<HashMap<FlowId, usize>>>,
+    narrowed: Mutex<HashMap<FlowId, usize>>,
+    carry_overs: CarryOvers,
 }
 
 impl Default for MemoryBudget {
@@ -32,7 +40,7 @@ impl Default for MemoryBudget {
 impl MemoryBudget {
     /// With that limit in bytes.
     pub fn of(most: usize) -> MemoryBudget {
-        MemoryBudget { held: Arc::default(), most, narrowed: Arc::default() }
+        MemoryBudget { held: Arc::default(), most, between_attempts: Arc::default() }
     }
 
     /// What is held now, in bytes.
@@ -48,12 +56,16 @@ impl MemoryBudget {
 
     /// The next attempt of that flow begins with batches of this size: the same one again might fail for ever.
     pub fn narrow(&self, flow: &FlowId, records: usize) {
-        self.narrowed.lock().unwrap_or_else(PoisonError::into_inner).insert(flow.clone(), records);
+        self.between_attempts.narrowed.lock().unwrap_or_else(PoisonError::into_inner).insert(flow.clone(), records);
     }
 
     /// What it begins with; told once.
     pub fn window(&self, flow: &FlowId) -> Option<usize> {
-        self.narrowed.lock().unwrap_or_else(PoisonError::into_inner).remove(flow)
+        self.between_attempts.narrowed.lock().unwrap_or_else(PoisonError::into_inner).remove(flow)
+    }
+
+    pub(crate) fn carry_overs(&self) -> &CarryOvers {
+        &self.between_attempts.carry_overs
     }
 
     /// A flow's part, nothing at first.

@@ -28,6 +28,14 @@ pub fn resolve(secret: &Secret) -> Result<String, Reason> {
     Ok(value.to_owned())
 }
 
+/// As [`resolve`], but a file is read on a thread that may block.
+pub(crate) async fn resolve_elsewhere(secret: &Secret) -> Result<String, Reason> {
+    let Secret::File(_) = secret else { return resolve(secret) };
+    let secret = secret.clone();
+    let read = tokio::task::spawn_blocking(move || resolve(&secret)).await;
+    read.unwrap_or_else(|error| Err(Reason::new(Code::SecretMissing, format!("a secret could not be read: {error}"))))
+}
+
 /// True if somebody shows that secret. Digests are compared, so the time that it takes tells nothing.
 pub fn is_same(shown: &str, secret: &str) -> bool {
     let [shown, secret] = [shown, secret].map(|text| ring::digest::digest(&ring::digest::SHA256, text.as_bytes()));

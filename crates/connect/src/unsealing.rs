@@ -58,8 +58,20 @@ impl<T: Opener + 'static> Opener for Unsealing<T> {
         spec: &Arc<Spec>,
         position: Option<&Position>,
     ) -> BoxFuture<'static, Result<Box<dyn Source>, Reason>> {
+        self.open_if_changed(spec, position, None)
+    }
+
+    fn open_if_changed(
+        &self,
+        spec: &Arc<Spec>,
+        position: Option<&Position>,
+        etag: Option<&str>,
+    ) -> BoxFuture<'static, Result<Box<dyn Source>, Reason>> {
         let (inner, keys, spec, position) = (self.inner.clone(), self.keys.clone(), spec.clone(), position.cloned());
-        Box::pin(async move { inner.open(&opened(spec, &*keys).await?, position.as_ref()).await })
+        let etag = etag.map(str::to_owned);
+        Box::pin(async move {
+            inner.open_if_changed(&opened(spec, &*keys).await?, position.as_ref(), etag.as_deref()).await
+        })
     }
 }
 

@@ -53,11 +53,16 @@ pub const LATER: &[(&str, Release)] = &[
     ("source.websocket.tls_key", Release(0, 2, 0)),
     ("source.websocket.url.~{position|", Release(0, 2, 0)),
     ("supervision.reconnect", Release(0, 2, 0)),
-    ("sink.*.columns.*.date_order", Release(0, 3, 0)),
     ("sink.*.columns.*.type.~.", Release(0, 3, 0)),
     ("sink.*.columns.*.type.~-", Release(0, 3, 0)),
     ("sink.*.columns.*.type.~[", Release(0, 3, 0)),
     ("sink.mongodb.fields.*.date_order", Release(0, 3, 0)),
+    ("sink.postgres.columns.*.date_order", Release(0, 3, 0)),
+    ("sink.sqlite.columns.*.date_order", Release(0, 3, 0)),
+    ("source.http.response_timeout", Release(0, 3, 0)),
+    ("source.websocket.subprotocol.[]", Release(0, 3, 0)),
+    ("source.websocket.subprotocol.~,", Release(0, 3, 0)),
+    ("source.websocket.subprotocol.~{", Release(0, 3, 0)),
 ];
 
 /// How many nodes are named by a refusal.
@@ -203,7 +208,11 @@ mod tests {
 
     #[test]
     fn new_column_options_and_types_wait_for_release_0_3_0() {
-        for column in [json!({ "at": "/d", "date_order": "dmy" }), json!({ "at": "/d", "type": "text[]" }), json!({ "at": "/d", "type": "public.mood" })] {
+        for column in [
+            json!({ "at": "/d", "date_order": "dmy" }),
+            json!({ "at": "/d", "type": "text[]" }),
+            json!({ "at": "/d", "type": "public.mood" }),
+        ] {
             let document = sqlite(json!({ "columns": { "d": column } }));
             assert!(refused(&document, &["0.2.0"]).is_some() && refused(&document, &["0.3.0"]).is_none(), "{column}");
         }

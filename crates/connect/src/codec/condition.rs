@@ -5,10 +5,9 @@ use std::fmt;
 use tenure_core::flow::spec::{Condition, Values};
 
 use super::{
-    ndjson::{self, Places, Read, Wants, unquoted},
+    ndjson::{self, Places, Wants, unquoted},
     scan::Raw,
 };
-use crate::record::Rows;
 
 /// What a message says that somebody waits for.
 pub(crate) struct Found<'m> {
@@ -59,8 +58,8 @@ impl Test {
     }
 
     fn is_in(&mut self, text: &str) -> bool {
-        let text = match self.place.read(text, &[], &mut Rows::default()) {
-            Ok(Read { position, .. }) => position.and_then(plain),
+        let text = match self.place.value(text) {
+            Ok(value) => value.and_then(plain),
             // A line of text has nothing but itself.
             Err(_) if self.is_whole => Some(text.trim().to_owned()),
             Err(_) => return false,
@@ -81,7 +80,7 @@ pub(crate) fn found(message: &str, pointer: &str) -> Option<String> {
 }
 
 fn value<'t>(text: &'t str, place: &mut Places) -> Option<Raw<'t>> {
-    place.read(text, &[], &mut Rows::default()).ok()?.position
+    place.value(text).ok()?
 }
 
 fn plain(raw: Raw<'_>) -> Option<String> {

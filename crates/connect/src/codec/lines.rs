@@ -55,6 +55,11 @@ impl Framer {
         Framer { is_json: true, ..Framer::new(max) }
     }
 
+    /// Starts a new stream.
+    pub(super) fn reset(&mut self) {
+        *self = Framer { is_json: self.is_json, ..Framer::new(self.max as u32) };
+    }
+
     /// Starts a message or a request body. Each has its own line ends, because each may come from another sender.
     pub(super) fn start_message(&mut self, bytes: &[u8]) {
         if self.unfinished() == 0 {

@@ -34,10 +34,15 @@ impl Message {
         Some(Message { places, conditions, width, around: Rows::default() })
     }
 
+    /// What the values that the last message had for its rows weigh.
+    pub(super) fn weight(&self) -> usize {
+        self.around.weight()
+    }
+
     /// Where its records are, and what is around them.
-    pub(super) fn read<'t>(&mut self, text: &'t str) -> Result<(Read<'t>, &Rows), String> {
-        self.around.pop();
+    pub(super) fn read<'t>(&mut self, text: &'t str, max_weight: usize) -> Result<(Read<'t>, &Rows), String> {
+        self.around.truncate(Default::default());
         self.around.add(self.width);
-        Ok((self.places.read(text, &self.conditions, &mut self.around)?, &self.around))
+        Ok((self.places.read(text, &self.conditions, &mut self.around, max_weight)?, &self.around))
     }
 }

@@ -2,14 +2,14 @@
 
 use std::{collections::VecDeque, sync::atomic::Ordering, time::Duration};
 
-use tenure_core::flow::Spec;
+use tenure_core::{flow::Spec, moment::Moment};
 
 use super::parts::Parts;
 use crate::{
-    codec::{Decoded, Decoder},
+    codec::{Decoded, Decoder, sample},
     memory::Share,
     record::{Batch, Position},
-    source::{Chunk, End},
+    source::{Chunk, End, Source, SourceSecrets},
 };
 
 /// A flow reads no further while this many records wait for their sink. As many again may be on
@@ -50,6 +50,15 @@ pub(super) struct Intake {
     ahead: VecDeque<Rest>,
     /// How many bytes that are.
     ahead_bytes: usize,
+    secrets: Option<SourceSecrets>,
+    /// The sink has a position, or will have one with the next batch.
+    has_position: bool,
+    /// The gauge shows a symptom.
+    has_symptom: bool,
+    /// Records were read and then forgotten.
+    pub(super) has_forgotten: bool,
+    /// When the position last moved without a row, and where to.
+    passed: Option<Box<(Moment, Position)>>,
 }
 
 /// A chunk, or what is left of it.
@@ -65,7 +74,8 @@ struct Rest {
 impl Intake {
     pub(super) fn new(spec: &Spec, settled: Option<Position>, share: Share, window: usize) -> Intake {
         Intake {
-            decoder: Decoder::new(spec, settled),
+            has_position: settled.is_some(),
+            decoder: Decoder::new(spec, settled.filter(|position| !position.0.is_empty())),
             pending: Batch::default(),
             rejected: 0,
             window,
@@ -74,7 +84,35 @@ impl Intake {
             share,
             ahead: VecDeque::new(),
             ahead_bytes: 0,
+            secrets: None,
+            has_symptom: false,
+            has_forgotten: false,
+            passed: None,
         }
+    }
+
+    /// Starts reading a source that was just opened.
+    pub(super) fn start(&mut self, source: &dyn Source) {
+        self.decoder.reconnect(source.charset());
+        self.secrets = source.secrets();
+    }
+
+    /// The upstream's text without the flow's secrets.
+    pub(super) fn without_secrets(&self, text: String) -> String {
+        match &self.secrets {
+            Some(secrets) => secrets.hidden(text),
+            None => text,
+        }
+    }
+
+    /// When filtered records or bare ids last moved the position.
+    pub(super) fn passed_at(&self) -> Moment {
+        self.passed.as_ref().map_or(Moment(0), |passed| passed.0)
+    }
+
+    /// True if the next batch would only move the position.
+    pub(super) fn has_only_a_position(&self) -> bool {
+        self.waiting() == 0 && self.pending.position.is_some()
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -116,6 +154,7 @@ impl Intake {
     }
 
     pub(super) fn forget(&mut self) {
+        self.has_forgotten |= !self.is_empty();
         self.pending = Batch::default();
         self.rejected = 0;
         self.ahead = VecDeque::new();
@@ -139,9 +178,13 @@ impl Intake {
     }
 
     fn take_in(&mut self, Chunk { bytes, end }: Chunk<'_>, parts: &Parts) {
-        if end == End::Record
-            && let Some(decoded) = self.decoder.message(bytes, &mut self.pending)
-        {
+        let whole = match end {
+            End::Record => self.decoder.message(bytes, &mut self.pending),
+            End::Oversized(length) => Some(self.decoder.reject_oversized(bytes, length, &mut self.pending)),
+            End::Position => Some(self.decoder.position(bytes, &mut self.pending)),
+            End::Open | End::Closed | End::Broken => None,
+        };
+        if let Some(decoded) = whole {
             self.weigh(decoded);
             self.note(decoded, parts);
         } else if let Some(done) = self.decode(bytes, end, parts) {
@@ -203,7 +246,8 @@ impl Intake {
             }
         }
         let last = match end {
-            End::Open => None,
+            End::Open | End::Oversized(_) | End::Position => None,
+            End::Broken => self.decoder.reject_unfinished(&mut self.pending),
             End::Record => self.decoder.end_record(&mut self.pending),
             End::Closed => self.decoder.close(&mut self.pending),
         };
@@ -214,35 +258,64 @@ impl Intake {
         None
     }
 
-    /// Rows know their own weight.
+    /// Weighs the records that were just rejected, and takes the secrets out of them. Rows know their own weight.
     fn weigh(&mut self, Decoded { rejected, .. }: Decoded) {
-        let last = self.pending.rejected.iter().rev().take(rejected);
-        self.rejected += last.map(|rejected| rejected.raw.len()).sum::<usize>();
+        for rejected in self.pending.rejected.iter_mut().rev().take(rejected) {
+            self.secrets.iter().for_each(|secrets| secrets.take_out_of(rejected));
+            self.rejected += rejected.raw.len();
+        }
     }
 
     fn note(&mut self, decoded: Decoded, parts: &Parts) {
-        let Decoded { rows, repeated, unwanted, rejected } = decoded;
+        let Decoded { rows, repeated, unwanted, rejected, late, behind, .. } = decoded;
         let gauge = &parts.gauge;
         self.share.set(self.sent + self.weight() + self.ahead_bytes);
+        self.note_position(decoded, parts);
         if rows > 0 {
-            gauge.repeating.is_over();
             gauge.empty_column.store(self.decoder.empty_column().map_or(0, |at| at as u64 + 1), Ordering::Relaxed);
-        } else if repeated > 0 {
+        }
+        if rows > late || rows > 0 && behind == 0 {
+            gauge.repeating.is_over();
+        } else if repeated + behind > 0 {
             gauge.repeating.holds(parts.world.now());
+            gauge.went_back.store(behind > 0, Ordering::Relaxed);
         }
-        if repeated > 0 && self.decoder.went_back() {
-            gauge.went_back.store(true, Ordering::Relaxed);
+        // The sender of an ingest flow resumes from no position, so it misses nothing.
+        if late > 0 && parts.spec.source.ingest.is_none() {
+            gauge.is_out_of_order.store(true, Ordering::Relaxed);
         }
-        if self.decoder.unfinished() == 0 || rows + repeated + unwanted + rejected > 0 {
+        if self.decoder.unfinished() == 0 || decoded.records() > 0 {
             gauge.unended.is_over();
         } else {
             gauge.unended.holds(parts.world.now());
         }
         // What cannot be read may be an upstream's own `pong`, and that it lives says nothing of its feed.
-        if rows + repeated > 0 {
+        if rows + repeated + behind > 0 {
             gauge.last_record.store(parts.world.now().0, Ordering::Relaxed);
         }
         gauge.repeated.fetch_add(repeated as u64, Ordering::Relaxed);
         gauge.unwanted.fetch_add(unwanted as u64, Ordering::Relaxed);
+        if let Some(last) = self.pending.rejected.last().filter(|_| rejected > 0) {
+            gauge.set_last_rejected(format!("{} ({})", sample(&last.raw), last.error));
+        }
+        if self.has_symptom || self.decoder.symptom().is_some() {
+            let mut symptom = self.decoder.symptom().cloned();
+            symptom.iter_mut().for_each(|it| it.sample = self.without_secrets(std::mem::take(&mut it.sample)));
+            self.has_symptom = symptom.is_some();
+            gauge.set_symptom(parts.world.now(), symptom);
+        }
+    }
+
+    fn note_position(&mut self, decoded: Decoded, parts: &Parts) {
+        // An empty position records in the sink that rows came without one. `verify` and `explain` look for it.
+        if decoded.lacks_position && !self.has_position {
+            self.pending.position.get_or_insert_default();
+        }
+        self.has_position |= self.pending.position.is_some();
+        if let Some(position) = self.pending.position.as_ref().filter(|_| decoded.has_moved && decoded.rows == 0)
+            && self.passed.as_ref().is_none_or(|passed| passed.1 != *position)
+        {
+            self.passed = Some(Box::new((parts.world.now(), position.clone())));
+        }
     }
 }

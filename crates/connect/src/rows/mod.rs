@@ -68,6 +68,5 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, String> + 
 }
 
 async fn resolved(secret: &Secret) -> Result<String, String> {
-    let secret = secret.clone();
-    blocking(move || secret::resolve(&secret).map_err(|reason| reason.detail)).await
+    secret::resolve_elsewhere(secret).await.map_err(|reason| reason.detail)
 }

@@ -39,7 +39,7 @@ impl AsideCounts {
 /// A row that the table refused, as a rejected record: the record itself where it is the only
 /// cell, else the cells as a JSON object.
 pub(super) fn refused_row(columns: &[Box<str>], row: Row<'_>, refused: &RefusedRow) -> Rejected {
-    Rejected::new(refused.error.clone(), readable(columns, row.iter()).as_bytes())
+    Rejected::valid(refused.error.clone(), readable(columns, row.iter()).as_bytes())
 }
 
 /// The row as text: a JSON object of its cells, or the record itself where that is the one cell.

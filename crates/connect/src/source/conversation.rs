@@ -11,7 +11,7 @@ use std::{
 use tenure_core::flow::{
     Reason,
     reason::Code,
-    spec::{Codec, Document, Hello, LINE_MAX_DEFAULT, MessageKind, Step, Talk, fill_message},
+    spec::{Document, Hello, MessageKind, Step, Talk, fill_message},
 };
 use tokio::time::{Instant, Sleep, sleep, timeout_at};
 
@@ -108,19 +108,10 @@ impl Script {
             replies,
             names,
             ending,
-            read_ahead: ReadAhead::new(max_line(&document.codec)),
+            read_ahead: ReadAhead::new(document.codec.max_record()),
             until,
         }
     }
-}
-
-/// The longest record that the codec takes.
-pub(super) fn max_line(codec: &Codec) -> u32 {
-    match codec {
-        Codec::Ndjson(c) => c.max_line,
-        Codec::Lines(c) => c.max_line,
-    }
-    .unwrap_or(LINE_MAX_DEFAULT)
 }
 
 fn ended(mut text: String, ending: &str) -> String {
@@ -266,6 +257,9 @@ impl<L: Line> Source for Conversation<L> {
                 answers.extend(answer.and_then(|answer| answer.text).map(|text| ended(text, ending)));
             });
         });
+        if let Poll::Ready(Err(_)) = read {
+            read_ahead.rest().into_iter().for_each(|rest| take(Chunk { bytes: &rest, end: End::Open }));
+        }
         // They leave with the next poll, which comes at once: there may be more.
         answers.into_iter().for_each(|answer| line.say(Said::Text(answer)));
         read

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use serde::de::IgnoredAny;
 
+use super::{Chunk, End};
+
 /// A server's `retry` is heeded up to this.
 const RETRY_MAX: Duration = Duration::from_secs(3600);
 
@@ -20,8 +22,12 @@ pub(super) struct Events {
     id: Vec<u8>,
     kind: Vec<u8>,
     data: Vec<u8>,
-    /// The pause that the server asks for before the next request.
-    pub(super) retry: Duration,
+    /// The event under way has an `id` field, which may be empty.
+    has_id: bool,
+    /// The flow's position is the id, so an id counts without a record, too.
+    pub(super) resumes_by_id: bool,
+    /// The pause that the server asks for before each further request.
+    pub(super) retry: Option<Duration>,
 }
 
 impl Events {
@@ -36,7 +42,7 @@ impl Events {
     }
 
     /// Gives each event that these bytes complete, as a line.
-    pub(super) fn read(&mut self, mut bytes: &[u8], take: &mut dyn FnMut(&[u8])) {
+    pub(super) fn read(&mut self, mut bytes: &[u8], take: &mut dyn FnMut(Chunk<'_>)) {
         while let [first, rest @ ..] = bytes {
             if std::mem::take(&mut self.after_cr) && *first == b'\n' {
                 bytes = rest;
@@ -60,18 +66,19 @@ impl Events {
         match name {
             b"data" => [value, b"\n"].into_iter().for_each(|part| append(&mut self.data, part, self.most)),
             b"event" => self.kind = value.to_vec(),
-            b"id" if !value.contains(&0) => self.id = value.to_vec(),
+            b"id" if !value.contains(&0) => (self.id, self.has_id) = (value.to_vec(), true),
             b"retry" => {
                 let millis = String::from_utf8_lossy(value).parse();
-                self.retry = millis.map_or(self.retry, Duration::from_millis).min(RETRY_MAX);
+                self.retry = millis.map_or(self.retry, |millis| Some(Duration::from_millis(millis).min(RETRY_MAX)));
             }
             _ => (),
         }
     }
 
-    fn dispatch(&mut self, take: &mut dyn FnMut(&[u8])) {
+    fn dispatch(&mut self, take: &mut dyn FnMut(Chunk<'_>)) {
         let (kind, mut data) = (std::mem::take(&mut self.kind), std::mem::take(&mut self.data));
-        if data.pop().is_some() {
+        let has_data = data.pop().is_some();
+        if has_data {
             let mut record = br#"{"id":"#.to_vec();
             if self.id.is_empty() {
                 record.extend(b"null")
@@ -87,7 +94,12 @@ impl Events {
                 Err(_) => quote(&data, &mut record),
             }
             record.extend(b"}\n");
-            take(&record);
+            take(Chunk { bytes: &record, end: End::Open });
+        }
+        // A record carries its own id, but an empty one clears the position. Ids that rise are never cleared.
+        let is_position = if self.id.is_empty() { self.inherits_id } else { !has_data };
+        if std::mem::take(&mut self.has_id) && self.resumes_by_id && is_position {
+            take(Chunk { bytes: &self.id, end: End::Position });
         }
         if !self.inherits_id {
             self.id.clear();
@@ -121,7 +133,7 @@ mod tests {
 
     fn records(stream: &str, piece: usize, last_id: Option<&str>) -> Vec<String> {
         let (mut events, mut all) = (Events::new(100, last_id), Vec::new());
-        let mut take = |record: &[u8]| all.push(String::from_utf8_lossy(record).trim_end().to_owned());
+        let mut take = |record: Chunk<'_>| all.push(String::from_utf8_lossy(record.bytes).trim_end().to_owned());
         stream.as_bytes().chunks(piece).for_each(|bytes| events.read(bytes, &mut take));
         all
     }
@@ -147,6 +159,15 @@ mod tests {
             let found = records(&format!("{long}\ndata: 2\n\n"), 7, None);
             assert!((101..300).contains(&found[0].len()) && found[1].ends_with(":2}"), "{found:?}");
         }
+    }
+
+    #[test]
+    fn a_bare_id_is_a_position_and_an_empty_one_clears_it() {
+        let (mut events, mut positions) = (Events { resumes_by_id: true, ..Events::new(100, Some("6")) }, Vec::new());
+        events.read(b"id: 7\ndata: a\n\nid: 100\n\n: hi\n\nid\ndata: b\n\nid: 101\n", &mut |chunk| {
+            positions.extend((chunk.end == End::Position).then(|| chunk.bytes.to_vec()));
+        });
+        assert_eq!(positions, [&b"100"[..], b""]);
     }
 
     proptest! {

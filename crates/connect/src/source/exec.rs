@@ -22,7 +22,7 @@ use super::{
     Chunk, End, Source,
     bytes::poll_read,
     conversation::{Line, Said, Script, begin},
-    secrets::Secrets,
+    secrets::SourceSecrets,
     spawner,
     tcp::poll_send,
 };
@@ -56,7 +56,8 @@ impl ExecList {
     /// Runs a listed command to its end, and gives what it has printed: at most so many bytes, and only if it ended well.
     pub(crate) async fn output(&self, name: &str, most: usize) -> Result<Vec<u8>, Reason> {
         let child = spawner::spawn(name, self.command(name)?).await?;
-        let (mut running, mut printed) = (Box::new(Running::new(child, name.into(), Secrets::default())), Vec::new());
+        let (mut running, mut printed) =
+            (Box::new(Running::new(child, name.into(), SourceSecrets::default())), Vec::new());
         drop(running.stdin.take());
         while std::future::poll_fn(|cx| running.poll_next(cx, &mut |chunk| printed.extend(chunk.bytes))).await {
             if printed.len() > most {
@@ -91,7 +92,7 @@ pub(super) async fn open(
     list: Arc<ExecList>,
     name: &str,
     script: Script,
-    secrets: &Secrets,
+    secrets: &SourceSecrets,
 ) -> Result<Box<dyn Source>, Reason> {
     let command = list.command(name)?;
     let running = Running::new(spawner::spawn(name, command).await?, name.into(), secrets.clone());
@@ -180,11 +181,11 @@ struct Running {
     /// What was said and has not left yet.
     out: Vec<u8>,
     /// What it was told and may repeat.
-    secrets: Secrets,
+    secrets: SourceSecrets,
 }
 
 impl Running {
-    fn new(mut child: Child, name: Box<str>, secrets: Secrets) -> Running {
+    fn new(mut child: Child, name: Box<str>, secrets: SourceSecrets) -> Running {
         let group = Group(child.id().and_then(|id| Pid::from_raw(id.cast_signed())));
         let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
         Running { name, group, child, stdin, stdout, stderr, last_words: Vec::new(), out: Vec::new(), secrets }

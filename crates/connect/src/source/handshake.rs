@@ -28,7 +28,7 @@ pub(super) struct Request<'r> {
     pub(super) path: &'r str,
     /// Who asks.
     pub(super) flow: &'r FlowId,
-    pub(super) subprotocol: Option<&'r str>,
+    pub(super) subprotocols: &'r [String],
     pub(super) headers: &'r [(String, String)],
 }
 
@@ -45,8 +45,13 @@ where
     stream.flush().await.map_err(|error| failed(&error))?;
     let mut came = Vec::new();
     let end = loop {
-        if let Some(end) = memchr::memmem::find(&came, b"\r\n\r\n") {
-            break end + 4;
+        match memchr::memmem::find(&came, b"\r\n\r\n") {
+            Some(end) if is_interim(&came) => {
+                came.drain(..end + 4);
+                continue;
+            }
+            Some(end) => break end + 4,
+            None => (),
         }
         if came.len() > HEAD_MAX {
             return Err(failed(&"its answer has no end"));
@@ -75,18 +80,27 @@ where
         let words = refusal.words(answer.body(stream, rest).await);
         return Err(Reason::new(Code::SourceFailed, format!("{place} answered {words} and opened no WebSocket")));
     }
-    answer.check(&key, request.subprotocol).map_err(|wrong| failed(&wrong))?;
+    answer.check(&key, request.subprotocols).map_err(|wrong| failed(&wrong))?;
     Ok(rest)
+}
+
+/// True for a response such as `103 Early Hints`, which the real one follows.
+fn is_interim(head: &[u8]) -> bool {
+    head.split(|byte| *byte == b' ')
+        .nth(1)
+        .is_some_and(|status| status.starts_with(b"1") && !status.starts_with(b"101"))
 }
 
 impl Request<'_> {
     fn text(&self, key: &str) -> String {
-        let Request { host, path, subprotocol, headers, flow: _ } = self;
+        let Request { host, path, subprotocols, headers, flow: _ } = self;
         let mut text = format!(
             "GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
              Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: {key}\r\n"
         );
-        let subprotocol = subprotocol.iter().map(|name| ("Sec-WebSocket-Protocol", *name));
+        let offered = subprotocols.join(", ");
+        let subprotocol =
+            Some(("Sec-WebSocket-Protocol", offered.as_str())).filter(|_| !offered.is_empty()).into_iter();
         let headers = headers.iter().map(|(name, value)| (name.as_str(), value.as_str()));
         for (name, value) in subprotocol.chain(headers) {
             text.push_str(&format!("{name}: {value}\r\n"));
@@ -110,17 +124,20 @@ impl UpgradeResponse<'_, '_> {
         tokens.any(|found| found.trim_ascii().eq_ignore_ascii_case(token.as_bytes()))
     }
 
-    fn check(&self, key: &str, subprotocol: Option<&str>) -> Result<(), String> {
+    fn check(&self, key: &str, offered: &[String]) -> Result<(), String> {
         if !self.has_token("upgrade", "websocket") || !self.has_token("connection", "upgrade") {
             return Err("its answer speaks of no WebSocket; is there a proxy in between?".to_owned());
         }
         if self.header("sec-websocket-accept") != Some(&*derive_accept_key(key.as_bytes())) {
             return Err("its answer is to another request".to_owned());
         }
+        if let Some(extension) = self.header("sec-websocket-extensions").filter(|it| !it.is_empty()) {
+            return Err(format!("it uses the extension {extension}, which was not offered"));
+        }
         match self.header("sec-websocket-protocol") {
-            chosen if subprotocol.is_none() || chosen == subprotocol => Ok(()),
-            None => Err(format!("it does not speak {}", subprotocol.unwrap_or_default())),
-            Some(chosen) => Err(format!("it speaks {chosen} and not {}", subprotocol.unwrap_or_default())),
+            chosen if offered.is_empty() || offered.iter().any(|name| chosen == Some(name)) => Ok(()),
+            None => Err(format!("it does not speak {}", offered.join(" or "))),
+            Some(chosen) => Err(format!("it speaks {chosen} and not {}", offered.join(" or "))),
         }
     }
 

@@ -2,12 +2,14 @@
 
 mod body;
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use hyper::{
     HeaderMap, Request, Response, StatusCode, Uri,
     header::{
-        ACCEPT, ACCEPT_ENCODING, AUTHORIZATION, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE,
-        HeaderName, LOCATION, RETRY_AFTER, TRANSFER_ENCODING,
+        ACCEPT, ACCEPT_ENCODING, AUTHORIZATION, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_TYPE, ETAG, HeaderName,
+        IF_NONE_MATCH, LOCATION, RETRY_AFTER, TRANSFER_ENCODING,
     },
 };
 use tenure_core::flow::{
@@ -20,16 +22,16 @@ use url::Url;
 use self::body::{Framing, ResponseBody};
 use super::{
     End, Source,
-    conversation::{Names, max_line},
+    conversation::Names,
     events::Events,
     refusal::{Refusal, WORDS_MAX, WORDS_WITHIN},
     request,
-    secrets::Secrets,
+    secrets::SourceSecrets,
     tls::{Files, Trust},
     upstreams::Call,
 };
 use crate::{
-    http::{HttpBody, HttpClient, basic, header_map},
+    http::{HttpBody, HttpClient, Timeouts, basic, charset, content_coding, header_map},
     reach::Reach,
 };
 
@@ -48,6 +50,8 @@ pub(super) struct Get<'d> {
     /// What only the server of the flow's own URL is.
     private: HeaderMap,
     last_id: &'d str,
+    /// That of the previous response to the same request.
+    etag: Option<&'d str>,
 }
 
 impl<'d> Get<'d> {
@@ -55,7 +59,8 @@ impl<'d> Get<'d> {
         document: &'d Document,
         http: &'d HttpSource,
         names: &'d Names,
-        secrets: &Secrets,
+        secrets: &SourceSecrets,
+        etag: Option<&'d str>,
     ) -> Result<Get<'d>, Reason> {
         let unusable =
             |why: &dyn std::fmt::Display| Reason::new(Code::SourceFailed, format!("the source's url: {why}"));
@@ -66,18 +71,21 @@ impl<'d> Get<'d> {
         let public = [
             (ACCEPT, accept),
             (ACCEPT_ENCODING, "identity"),
-            (CACHE_CONTROL, "no-cache"),
+            // Some servers never answer 304 to `no-cache`. Both make a cache ask the server.
+            (CACHE_CONTROL, if etag.is_some() { "max-age=0" } else { "no-cache" }),
+            (IF_NONE_MATCH, etag.unwrap_or_default()),
             (HeaderName::from_static("last-event-id"), last_id),
         ];
         let public = header_map(public.into_iter().filter(|(_, value)| !value.is_empty()))?;
         let written = request::headers(&http.headers, names, secrets)?;
         let private = header_map(basic(&uri).map(|user| (AUTHORIZATION.to_string(), user)).into_iter().chain(written))?;
-        Ok(Get { document, http, uri, address, public, private, last_id })
+        Ok(Get { document, http, uri, address, public, private, last_id, etag })
     }
 
     /// Asks, and judges the head of the answer.
-    pub(super) async fn open(&self, trust: Trust, call: Call) -> Result<Box<dyn Source>, Reason> {
-        let answer = self.follow(trust).await;
+    pub(super) async fn open(&self, trust: Trust, call: Call, timeout: Duration) -> Result<Box<dyn Source>, Reason> {
+        let response = self.http.response_timeout.map_or(timeout, |span| span.0);
+        let answer = self.follow(trust, Timeouts { connect: timeout, response }).await;
         if answer.as_ref().is_err_and(|reason| reason.code == Code::SourceClosed) {
             call.was_closed();
         }
@@ -105,11 +113,17 @@ impl<'d> Get<'d> {
         // A proxy may end a stream properly in the middle of a line.
         let is_whole = header(CONTENT_LENGTH).is_some() || is_polled && header(TRANSFER_ENCODING).is_some();
         let (end, place) = (if is_whole { End::Record } else { End::Closed }, request::shown(&self.http.url));
-        Ok(Box::new(ResponseBody { body, framing, end, place, call, has_ended: false }))
+        let etag = if head.status == StatusCode::NOT_MODIFIED { self.etag } else { header(ETAG) };
+        let etag = etag.filter(|_| is_polled && !self.http.events).map(Box::from);
+        // An event stream is always UTF-8.
+        let charset = header(CONTENT_TYPE).and_then(charset).filter(|_| !self.http.events);
+        let transcoder = charset.filter(|it| !it.is_ascii_compatible()).map(|it| Box::new(it.new_decoder()));
+        let charset = charset.filter(|_| transcoder.is_none());
+        Ok(Box::new(ResponseBody { body, framing, end, place, call, has_ended: false, etag, charset, transcoder }))
     }
 
     /// The first answer that is no redirect. Once that has left the flow's server, it goes without headers and certificate.
-    async fn follow(&self, trust: Trust) -> Result<Response<HttpBody>, Reason> {
+    async fn follow(&self, trust: Trust, timeouts: Timeouts) -> Result<Response<HttpBody>, Reason> {
         let mut client = HttpClient { reach: Reach::Anywhere, trust };
         let (mut uri, mut is_own) = (self.uri.clone(), true);
         for _ in 0..=REDIRECTS_MAX {
@@ -120,7 +134,7 @@ impl<'d> Get<'d> {
                 request.headers_mut().extend(self.private.clone());
                 (files.certificate, files.key) = (self.http.tls_cert.clone(), self.http.tls_key.clone());
             }
-            let answer = client.send_with(request, files).await?;
+            let answer = client.send_with(request, files, Some(timeouts)).await?;
             let Some(next) = redirect(&uri, &answer) else { return Ok(answer) };
             if request::is_secure(&uri) && !request::is_secure(&next) {
                 return Err(self.failed("redirects from https to http, which is not followed"));
@@ -142,21 +156,21 @@ impl<'d> Get<'d> {
     /// How the body is read, if it is what the flow expects.
     fn framing(&self, headers: &HeaderMap) -> Result<Framing, Reason> {
         let header = |name| Some(headers.get(name)?.to_str().ok()?.split(';').next()?.trim().to_ascii_lowercase());
-        if let Some(encoding) =
-            header(CONTENT_ENCODING).filter(|it| ["gzip", "deflate", "br", "zstd"].contains(&it.as_str()))
-        {
+        if let Some(encoding) = content_coding(headers) {
             return Err(self
                 .failed(&format!("answers with {encoding}, which is not unpacked; let a command (`exec`) fetch it")));
         }
         let (codec, kind) =
             (&self.document.codec, header(CONTENT_TYPE).unwrap_or_else(|| "no content type".to_owned()));
-        let (most, wants_json) = (max_line(codec) as usize, matches!(codec, Codec::Ndjson(_)));
+        let (most, wants_json) = (codec.max_message() as usize, matches!(codec, Codec::Ndjson(_)));
         let ends = self.http.every.is_some() || headers.contains_key(CONTENT_LENGTH);
         match (self.http.events, kind == EVENT_STREAM) {
             (true, true) => {
                 let rises = codec.position().is_some_and(|it| it.order() == PositionOrder::Increasing);
                 let inherited = Some(self.last_id).filter(|_| !(rises && self.document.resumes_by_event_id()));
-                Ok(Framing::Events(Events::new(most, inherited)))
+                let mut events = Events::new(most, inherited);
+                events.resumes_by_id = self.document.resumes_by_event_id();
+                Ok(Framing::Events(events))
             }
             (true, false) => Err(self.failed(&format!("answers with {kind}, and `events` needs {EVENT_STREAM}"))),
             (false, true) if wants_json => {

@@ -8,16 +8,20 @@ use std::{
 
 use bytes::Bytes;
 use tenure_core::{
-    flow::{Reason, reason::Code},
+    flow::{Reason, Spec, reason::Code, spec::Secret},
     id::FlowId,
 };
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 
-use super::{Chunk, End, Source};
-use crate::secret::is_same;
+pub use super::admission::BodyRefusal;
+use super::{Chunk, End, Source, admission};
+use crate::secret::{self, is_same};
 
 /// So many bodies may wait for one flow.
 const WAITING_MAX: usize = 16;
+
+/// Checking a body takes a processor, and up to five times the body in memory.
+static ADMISSIONS: Semaphore = Semaphore::const_new(2);
 
 /// The flows of a node that take records now. Clones share it.
 #[derive(Clone, Default)]
@@ -25,7 +29,9 @@ pub struct Inlets(Arc<Mutex<HashMap<FlowId, Inlet>>>);
 
 #[derive(Clone)]
 struct Inlet {
-    token: Arc<str>,
+    spec: Arc<Spec>,
+    /// Read for each body, so that a renewed file counts at once.
+    token: Secret,
     posts: mpsc::Sender<Post>,
 }
 
@@ -35,7 +41,7 @@ struct Post {
 }
 
 /// What became of a body.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Ingested {
     /// Its records are durable.
     Stored,
@@ -45,6 +51,8 @@ pub enum Ingested {
     WrongToken,
     /// Nothing was taken: too many wait.
     Busy,
+    /// Nothing was taken, because not all of it could be kept.
+    Refused(BodyRefusal),
     /// The flow ended over it; some of it may be stored.
     Unknown,
 }
@@ -53,8 +61,20 @@ impl Inlets {
     /// Hands a body to that flow.
     pub async fn post(&self, flow: &FlowId, token: &str, body: Bytes) -> Ingested {
         let Some(inlet) = self.all().get(flow).cloned() else { return Ingested::NotHere };
-        if !is_same(token, &inlet.token) {
-            return Ingested::WrongToken;
+        match secret::resolve_elsewhere(&inlet.token).await {
+            Ok(expected) if is_same(token, &expected) => (),
+            Ok(_) => return Ingested::WrongToken,
+            // The file may be in the middle of being replaced.
+            Err(_) => return Ingested::NotHere,
+        }
+        if admission::is_needed(&inlet.spec, &body) {
+            let _turn = ADMISSIONS.acquire().await;
+            let (spec, body) = (Arc::clone(&inlet.spec), body.clone());
+            match tokio::task::spawn_blocking(move || admission::admit(&spec, &body)).await {
+                Ok(Ok(())) => (),
+                Ok(Err(refusal)) => return Ingested::Refused(refusal),
+                Err(_) => return Ingested::NotHere,
+            }
         }
         let (tell, told) = oneshot::channel();
         match inlet.posts.try_send(Post { body, tell }) {
@@ -64,10 +84,10 @@ impl Inlets {
         }
     }
 
-    pub(super) fn open(&self, flow: &FlowId, token: &str) -> Box<dyn Source> {
+    pub(super) fn open(&self, spec: &Arc<Spec>, token: &Secret) -> Box<dyn Source> {
         let (posts, waiting) = mpsc::channel(WAITING_MAX);
-        self.all().insert(flow.clone(), Inlet { token: token.into(), posts });
-        Box::new(Feed { flow: flow.clone(), inlets: self.clone(), waiting, taken: Vec::new() })
+        self.all().insert(spec.id.clone(), Inlet { spec: Arc::clone(spec), token: token.clone(), posts });
+        Box::new(Feed { flow: spec.id.clone(), inlets: self.clone(), waiting, taken: Vec::new() })
     }
 
     fn all(&self) -> MutexGuard<'_, HashMap<FlowId, Inlet>> {

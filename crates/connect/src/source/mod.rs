@@ -6,16 +6,20 @@ use std::{
     time::Duration,
 };
 
+use encoding_rs::Encoding;
 use futures_util::future::BoxFuture;
 use tenure_core::flow::{Reason, Spec, spec::Document};
 
+pub use self::secrets::SourceSecrets;
 use crate::record::Position;
 
+mod admission;
 mod bytes;
 mod conversation;
 pub(crate) mod dial;
 mod read_ahead;
 mod events;
+mod frame_limit;
 pub mod exec;
 mod handshake;
 mod http;
@@ -51,8 +55,18 @@ pub trait Source: Send {
     /// All that it has handed over so far is durable.
     fn settled(&mut self) {}
 
-    /// After its end: if that was the proper end of an answer, the least pause before the next request.
-    fn again_after(&self) -> Option<Duration> {
+    /// After its end: what that means for the next request.
+    fn ending(&self) -> Ending {
+        Ending::default()
+    }
+
+    /// The encoding of its text, if it names one other than UTF-8.
+    fn charset(&self) -> Option<&'static Encoding> {
+        None
+    }
+
+    /// The secrets that it was opened with. Upstreams repeat them in error messages.
+    fn secrets(&self) -> Option<SourceSecrets> {
         None
     }
 
@@ -60,6 +74,17 @@ pub trait Source: Send {
     fn is_waited_for(&self) -> bool {
         false
     }
+}
+
+/// How an HTTP response ended.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Ending {
+    /// It was complete, so the source may be opened again within the same attempt.
+    pub is_complete: bool,
+    /// The pause that an event stream asked for before each further request.
+    pub retry: Option<Duration>,
+    /// The `ETag` of a complete response to a poll.
+    pub etag: Option<Box<str>>,
 }
 
 /// Some bytes of a feed.
@@ -81,6 +106,12 @@ pub enum End {
     /// The feed is over, and nobody said that this was meant: so closes an upstream that is done, and one that
     /// was killed. A record counts if it cannot have been meant to go on.
     Closed,
+    /// The feed is over, and will not send the record under way again.
+    Broken,
+    /// The bytes are the start of a message that was too long to receive. It had so many bytes.
+    Oversized(u64),
+    /// The bytes are no data, but a position that came without a record.
+    Position,
 }
 
 /// Opens sources: the real ones, or a simulator's.
@@ -106,4 +137,14 @@ pub trait Opener: Send + Sync {
         spec: &Arc<Spec>,
         position: Option<&Position>,
     ) -> BoxFuture<'static, Result<Box<dyn Source>, Reason>>;
+
+    /// As [`Opener::open`], but the feed is empty if it still has that `ETag`.
+    fn open_if_changed(
+        &self,
+        spec: &Arc<Spec>,
+        position: Option<&Position>,
+        _etag: Option<&str>,
+    ) -> BoxFuture<'static, Result<Box<dyn Source>, Reason>> {
+        self.open(spec, position)
+    }
 }

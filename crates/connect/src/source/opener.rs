@@ -78,10 +78,14 @@ impl Opener for Sources {
     }
 
     fn open(&self, spec: &Arc<Spec>, position: Option<&Position>) -> Opening {
-        let (all, spec, position) = (self.clone(), Arc::clone(spec), position.cloned());
+        self.open_if_changed(spec, position, None)
+    }
+
+    fn open_if_changed(&self, spec: &Arc<Spec>, position: Option<&Position>, etag: Option<&str>) -> Opening {
+        let (all, spec, position, etag) = (self.clone(), Arc::clone(spec), position.cloned(), etag.map(str::to_owned));
         Box::pin(async move {
             let secrets = all.in_time(Secrets::of(&spec)).await?;
-            match all.open(&spec, &secrets, position).await {
+            match all.open(&spec, &secrets, position, etag.as_deref()).await {
                 Ok(source) => Ok(secrets.guard(source)),
                 Err(reason) => Err(secrets.taken_out_of(reason)),
             }
@@ -100,10 +104,12 @@ impl Opener for Sources {
 impl Sources {
     async fn open(
         &self,
-        document: &Document,
+        spec: &Arc<Spec>,
         secrets: &Secrets,
         position: Option<Position>,
+        etag: Option<&str>,
     ) -> Result<Box<dyn Source>, Reason> {
+        let document = spec.document();
         let names = names(document, secrets, position);
         // What is to be said has to be said, and answered, until then.
         let script = |names, ending| Script::of(document, names, ending, Instant::now() + self.within * 9 / 10);
@@ -118,13 +124,11 @@ impl Sources {
                 self.in_time(websocket::open(invitation, script(names, ""), self.trust.clone(), call)).await
             }
             Some(SourceKind::Http(http)) => {
-                let get = Get::new(document, http, &names, secrets)?;
+                let get = Get::new(document, http, &names, secrets, etag)?;
                 let call = self.upstreams.call(&get.address, &document.id).await;
-                self.in_time(Box::pin(get.open(self.trust.clone(), call))).await
+                Box::pin(get.open(self.trust.clone(), call, self.within)).await
             }
-            Some(SourceKind::Ingest(ingest)) => {
-                Ok(self.inlets.open(&document.id, &secrets.text(&Text::Secret(ingest.token.clone()))))
-            }
+            Some(SourceKind::Ingest(ingest)) => Ok(self.inlets.open(spec, &ingest.token)),
             Some(SourceKind::Exec(command)) => {
                 self.in_time(exec::open(self.exec.clone(), &command.name, script(names, "\n"), secrets)).await
             }

@@ -23,7 +23,7 @@ impl ReadAhead {
     /// Calls for each message that this chunk completes, a line with its end.
     pub(super) fn hear(&mut self, chunk: Chunk<'_>, each: &mut dyn FnMut(&[u8], End)) {
         let Chunk { mut bytes, end } = chunk;
-        if end == End::Record && self.head.is_empty() && !bytes.is_empty() {
+        if matches!(end, End::Record | End::Oversized(_)) && self.head.is_empty() && !bytes.is_empty() {
             return each(bytes, end);
         }
         while let Some(at) = memchr3(b'\n', b'\r', 0, bytes) {

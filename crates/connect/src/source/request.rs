@@ -9,7 +9,7 @@ use tenure_core::flow::{
     spec::{Document, Text, fill, leading},
 };
 
-use super::{conversation::Names, secrets::Secrets};
+use super::{conversation::Names, secrets::SourceSecrets};
 use crate::percent;
 
 /// The URL with its names filled in. A plain parameter may be a part of the URL itself, with all that belongs there, and so
@@ -41,7 +41,7 @@ pub(super) fn is_secure(uri: &Uri) -> bool {
 pub(super) fn headers(
     written: &BTreeMap<String, Text>,
     names: &Names,
-    secrets: &Secrets,
+    secrets: &SourceSecrets,
 ) -> Result<Vec<(String, String)>, Reason> {
     let header = |(name, value): (&String, &Text)| {
         let value = match value {

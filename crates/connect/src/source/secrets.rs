@@ -3,24 +3,28 @@
 use std::{
     sync::Arc,
     task::{Context, Poll},
-    time::Duration,
 };
 
+use base64::{
+    Engine as _, alphabet,
+    engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig},
+};
+use encoding_rs::Encoding;
 use tenure_core::flow::{
     Reason, Spec,
     reason::Code,
     spec::{Secret, Text},
 };
 
-use super::{Chunk, Source};
-use crate::{percent, secret};
+use super::{Chunk, Ending, Source};
+use crate::{percent, record::Rejected, secret};
 
 /// So many bytes of a secret are hidden even without the rest.
 const TELLING: usize = 8;
 
 /// Their values, as they were when the source was opened.
 #[derive(Clone, Default)]
-pub(super) struct Secrets(Arc<[Known]>);
+pub struct SourceSecrets(Arc<[Known]>);
 
 struct Known {
     /// The parameter or the header that holds it.
@@ -29,9 +33,9 @@ struct Known {
     value: String,
 }
 
-impl Secrets {
+impl SourceSecrets {
     /// Reads them, on the node that needs them. Files may take long, and not on the threads of feeds.
-    pub(super) async fn of(spec: &Spec) -> Result<Secrets, Reason> {
+    pub(super) async fn of(spec: &Spec) -> Result<SourceSecrets, Reason> {
         let places: Vec<(String, Secret)> = spec
             .params
             .iter()
@@ -45,7 +49,7 @@ impl Secrets {
         let has_files = places.iter().any(|(_, place)| matches!(place, Secret::File(_)));
         let read = || {
             let known = |(name, place)| Ok(Known { value: secret::resolve(&place)?, name, place });
-            places.into_iter().map(known).collect::<Result<_, _>>().map(Secrets)
+            places.into_iter().map(known).collect::<Result<_, _>>().map(SourceSecrets)
         };
         if !has_files {
             return read();
@@ -67,11 +71,23 @@ impl Secrets {
 
     /// Upstreams repeat what they were sent, and everybody may read a reason.
     pub(super) fn taken_out_of(&self, reason: Reason) -> Reason {
-        Reason { detail: self.hidden(reason.detail), ..reason }
+        Reason::new(reason.code, self.hidden(reason.detail))
+    }
+
+    /// The same for a rejected record, which may be the upstream's error message.
+    pub(crate) fn take_out_of(&self, rejected: &mut Rejected) {
+        let mut raw = Vec::with_capacity(rejected.raw.len());
+        for chunk in rejected.raw.utf8_chunks() {
+            raw.extend(self.hidden(chunk.valid().to_owned()).as_bytes());
+            raw.extend(chunk.invalid());
+        }
+        rejected.length = rejected.length - rejected.raw.len() as u64 + raw.len() as u64;
+        rejected.raw = raw.into();
+        rejected.error = self.hidden(std::mem::take(&mut rejected.error).into()).into();
     }
 
     /// The text with the names of secrets in their places.
-    pub(super) fn hidden(&self, mut text: String) -> String {
+    pub(crate) fn hidden(&self, mut text: String) -> String {
         // Shorter ones are no secrets, and stand in other words.
         for Known { name, value, .. } in self.0.iter().filter(|known| known.value.len() >= 4) {
             let in_json = serde_json::Value::from(value.as_str()).to_string();
@@ -83,6 +99,7 @@ impl Secrets {
             for part in parts {
                 text = without_beginnings(&text, part, &format!("{{{name}}}"));
             }
+            text = without_base64(&text, value, &format!("{{{name}}}"));
         }
         text
     }
@@ -104,10 +121,38 @@ fn without_beginnings(mut text: &str, secret: &str, by: &str) -> String {
     clean + text
 }
 
+/// Replaces each run of Base64 that holds the secret or its beginning, as basic authorization does.
+fn without_base64(text: &str, secret: &str, by: &str) -> String {
+    const LENIENT: GeneralPurpose = GeneralPurpose::new(
+        &alphabet::STANDARD,
+        GeneralPurposeConfig::new()
+            .with_decode_allow_trailing_bits(true)
+            .with_decode_padding_mode(DecodePaddingMode::RequireNone),
+    );
+    // Of a URL or a `Bearer KEY` the beginning tells nothing.
+    let key = secret.rsplit([' ', '/', '=']).find(|part| part.len() >= TELLING).unwrap_or(secret).as_bytes();
+    let key = &key[..key.len().min(TELLING)];
+    let holds_secret = |run: &str| {
+        // Other letters may adjoin it on both sides.
+        (0..4).filter_map(|skipped| run.get(skipped..)).any(|run| {
+            let decoded = LENIENT.decode(&run[..run.len() - usize::from(run.len() % 4 == 1)]);
+            decoded.is_ok_and(|decoded| memchr::memmem::find(&decoded, key).is_some())
+        })
+    };
+    let is_other = |c: char| !c.is_ascii_alphanumeric() && c != '+' && c != '/';
+    let mut clean = String::with_capacity(text.len());
+    for piece in text.split_inclusive(is_other) {
+        let run = piece.trim_end_matches(is_other);
+        let is_secret = run.len() * 3 >= key.len() * 4 && holds_secret(run);
+        clean.extend([if is_secret { by } else { run }, &piece[run.len()..]]);
+    }
+    clean
+}
+
 /// A source that was opened with secrets.
 struct Guarded {
     source: Box<dyn Source>,
-    secrets: Secrets,
+    secrets: SourceSecrets,
 }
 
 impl Source for Guarded {
@@ -123,8 +168,16 @@ impl Source for Guarded {
         self.source.settled();
     }
 
-    fn again_after(&self) -> Option<Duration> {
-        self.source.again_after()
+    fn ending(&self) -> Ending {
+        self.source.ending()
+    }
+
+    fn charset(&self) -> Option<&'static Encoding> {
+        self.source.charset()
+    }
+
+    fn secrets(&self) -> Option<SourceSecrets> {
+        Some(self.secrets.clone())
     }
 
     fn is_waited_for(&self) -> bool {
@@ -139,8 +192,24 @@ mod tests {
     #[test]
     fn a_part_of_a_secret_is_hidden_too() {
         let value = "wss://h/v1?token=0123456789abcdef".to_owned();
-        let secrets = Secrets([Known { name: "url".to_owned(), place: Secret::Value(value.clone()), value }].into());
+        let secrets =
+            SourceSecrets([Known { name: "url".to_owned(), place: Secret::Value(value.clone()), value }].into());
         let said = secrets.hidden("no /v1?token=0123456789abcdef, no 0123456789a..".to_owned());
         assert_eq!(said, "no /v1?token={url}, no {url}..");
+    }
+
+    #[test]
+    fn a_password_is_hidden_in_base64_and_in_rejected_records() {
+        let value = "hunter2-secret".to_owned();
+        let secrets =
+            SourceSecrets([Known { name: "pw".to_owned(), place: Secret::Value(value.clone()), value }].into());
+        for user in ["a", "ab", "abc"] {
+            let header = base64::prelude::BASE64_STANDARD.encode(format!("{user}:hunter2-secret"));
+            let said = secrets.hidden(format!("401 (bad header: Basic {header})"));
+            assert_eq!(said.replace('=', ""), "401 (bad header: Basic {pw})");
+        }
+        let mut rejected = Rejected::new("not JSON", b"ERR \xff bad login: AUTH hunter2-secret");
+        secrets.take_out_of(&mut rejected);
+        assert_eq!(rejected, Rejected::new("not JSON", b"ERR \xff bad login: AUTH {pw}"));
     }
 }

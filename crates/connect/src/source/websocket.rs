@@ -13,7 +13,7 @@ use tenure_core::{
     flow::{
         Reason,
         reason::Code,
-        spec::{Document, WebSocket},
+        spec::{Document, MESSAGE_MAX_DEFAULT, Subprotocols, WebSocket, fill},
     },
     id::FlowId,
 };
@@ -22,6 +22,7 @@ use tokio_tungstenite::{
     WebSocketStream,
     tungstenite::{
         Error, Message,
+        error::ProtocolError,
         http::Uri,
         protocol::{CloseFrame, Role, WebSocketConfig, frame::coding::CloseCode},
     },
@@ -29,18 +30,17 @@ use tokio_tungstenite::{
 
 use super::{
     Chunk, End, Source,
-    conversation::{Line, Names, Said, Script, begin, max_line},
+    conversation::{Line, Names, Said, Script, begin},
     dial::dial,
+    frame_limit::FrameLimit,
     handshake::{Request, shake},
     request::{address, headers, is_secure, shown, uri},
-    secrets::Secrets,
+    secrets::SourceSecrets,
     tls::{Files, Trust},
     upstreams::Call,
 };
+use crate::http::{AGENT, basic};
 
-/// Messages up to this size are taken in even where `max_line` is less, so that a record that is
-/// too long is kept aside like any other bad record, and does not end its connection.
-const MESSAGE_MIN: usize = 16 * 1024 * 1024;
 /// A server that restarts, or that is overloaded, says so and wants to be called again after a while.
 const PAUSE: Duration = Duration::from_secs(5);
 /// What a connection holds for reading. Feeds are many and mostly idle.
@@ -54,10 +54,10 @@ pub(super) struct Invitation {
     /// Its URL for people: before anything was filled in, and without its parameters. A reason is shown to everybody.
     place: Arc<str>,
     headers: Vec<(String, String)>,
-    subprotocol: Option<String>,
+    subprotocols: Vec<String>,
     flow: FlowId,
     files: Files,
-    max_line: u32,
+    max_message: u32,
     is_finite: bool,
 }
 
@@ -66,7 +66,7 @@ impl Invitation {
         document: &Document,
         ws: &WebSocket,
         names: &Names,
-        secrets: &Secrets,
+        secrets: &SourceSecrets,
     ) -> Result<Invitation, Reason> {
         let failed =
             |detail: &dyn std::fmt::Display| Reason::new(Code::SourceFailed, format!("the WebSocket's url: {detail}"));
@@ -75,15 +75,28 @@ impl Invitation {
             return Err(failed(&"it must start with ws:// or wss://"));
         }
         let address = address(&uri).ok_or_else(|| failed(&"it names no host"))?;
+        let mut headers = headers(&ws.headers, names, secrets)?;
+        for (name, value) in [("User-Agent", Some(AGENT.to_owned())), ("Authorization", basic(&uri))] {
+            if !headers.iter().any(|(given, _)| given.eq_ignore_ascii_case(name)) {
+                headers.extend(value.map(|value| (name.to_owned(), value)));
+            }
+        }
+        let subprotocols = ws.subprotocol.iter().flat_map(Subprotocols::names);
+        let subprotocols: Vec<String> = subprotocols.map(|name| fill(name, |name| names.value(name))).collect();
+        if subprotocols.iter().any(|name| !name.bytes().all(|b| b.is_ascii_graphic() && b != b',')) {
+            let detail = "a parameter in `subprotocol` holds a space, a comma or a character that is not ASCII";
+            return Err(Reason::new(Code::SourceFailed, detail));
+        }
         Ok(Invitation {
             uri,
             address,
             place: shown(&ws.url).into(),
-            headers: headers(&ws.headers, names, secrets)?,
-            subprotocol: ws.subprotocol.clone(),
+            headers,
+            subprotocols,
             flow: document.id.clone(),
             files: Files { ca: ws.tls_ca.clone(), certificate: ws.tls_cert.clone(), key: ws.tls_key.clone() },
-            max_line: max_line(&document.codec),
+            // A message may hold many lines.
+            max_message: document.codec.max_record().max(MESSAGE_MAX_DEFAULT),
             is_finite: document.source.finite,
         })
     }
@@ -110,20 +123,22 @@ async fn greet<S>(mut stream: S, invitation: &Invitation, script: Script, call: 
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let Invitation { uri, place, headers, subprotocol, flow, max_line, .. } = invitation;
+    let Invitation { uri, place, headers, subprotocols, flow, max_message, .. } = invitation;
     let host = uri.authority().map_or("", |authority| authority.as_str());
     let host = host.rsplit_once('@').map_or(host, |(_, host)| host);
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
     let path = if path.starts_with('/') { path.to_owned() } else { format!("/{path}") };
-    let request = Request { host, path: &path, subprotocol: subprotocol.as_deref(), flow, headers };
+    let request = Request { host, path: &path, subprotocols, flow, headers };
     let came = shake(&mut stream, place, request, &call).await?;
-    let longest = MESSAGE_MIN.max(*max_line as usize);
+    let longest = *max_message as usize;
     let config = WebSocketConfig::default()
         .read_buffer_size(READ_BUFFER)
         .write_buffer_size(0)
         .max_message_size(Some(longest))
         .max_frame_size(Some(longest));
-    let socket = WebSocketStream::from_partially_read(stream, came, Role::Client, Some(config)).await;
+    let stream = FrameLimit::new(stream, &came, longest)
+        .map_err(|error| Reason::new(Code::SourceFailed, format!("the WebSocket of {place} broke: {error}")))?;
+    let socket = WebSocketStream::from_raw_socket(stream, Role::Client, Some(config)).await;
     begin(
         Socket { socket, place: Arc::clone(place), call, is_finite: invitation.is_finite, out: VecDeque::new() },
         script,
@@ -132,7 +147,7 @@ where
 }
 
 struct Socket<S> {
-    socket: WebSocketStream<S>,
+    socket: WebSocketStream<FrameLimit<S>>,
     place: Arc<str>,
     call: Call,
     is_finite: bool,
@@ -157,7 +172,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Source for Socket<S> {
             Some(Ok(message)) => {
                 if let Message::Text(_) | Message::Binary(_) = message {
                     self.call.hears();
-                    take(Chunk { bytes: &message.into_data(), end: End::Record });
+                    let end = self.socket.get_mut().delivered().map_or(End::Record, End::Oversized);
+                    take(Chunk { bytes: &message.into_data(), end });
                 }
                 // A ping was answered by the protocol's own machine; the answer leaves with the next poll.
                 Ok(())
@@ -215,14 +231,17 @@ impl<S> Socket<S> {
     }
 
     fn broke(&self, error: &Error) -> Reason {
-        let (code, hint) = match error {
-            Error::Io(_) | Error::ConnectionClosed | Error::AlreadyClosed => {
+        let code = match error {
+            // That is how a killed server or a load balancer ends a connection.
+            Error::Protocol(ProtocolError::ResetWithoutClosingHandshake)
+            | Error::Io(_)
+            | Error::ConnectionClosed
+            | Error::AlreadyClosed => {
                 self.call.was_closed();
-                (Code::SourceClosed, "")
+                Code::SourceClosed
             }
-            Error::Capacity(_) => (Code::SourceFailed, "; raise the codec's max_line if such messages are meant"),
-            _ => (Code::SourceFailed, ""),
+            _ => Code::SourceFailed,
         };
-        Reason::new(code, format!("the WebSocket of {} broke: {error}{hint}", self.place))
+        Reason::new(code, format!("the WebSocket of {} broke: {error}", self.place))
     }
 }

@@ -7,6 +7,7 @@ pub mod reason;
 pub mod spec;
 pub mod state;
 pub mod supervisor;
+pub mod symptom;
 pub mod vitals;
 
 pub use condition::FlowCondition;

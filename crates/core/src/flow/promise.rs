@@ -85,7 +85,7 @@ pub fn stops_on_lease_loss(document: &Document) -> bool {
 }
 
 /// True if the source is told where to go on.
-pub(super) fn is_told_position(document: &Document) -> bool {
+pub fn is_told_position(document: &Document) -> bool {
     let source = &document.source;
     let hello = source.talk().hello.into_iter().flat_map(Hello::texts);
     hello.chain(source.url()).any(|text| placeholders(text).any(|name| name == "position"))

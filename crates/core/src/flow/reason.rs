@@ -93,7 +93,7 @@ codes! {
             "Ask the upstream's operator, or raise `freshness` if such a silence is usual."
         BadRecords "bad_records" "Bad records are set aside"
             "Records were set aside in the last minute; the flow goes on."
-            "Read them, with their errors, in the sink's table `tenure_rejected`. Only databases keep them."
+            "Read them, with their errors, in the sink's table `tenure_rejected`. For `http` and `stdout` they are in `rejected/` in the node's data directory."
         Paced "paced" "Waits for its turn"
             "It waits for its turn: starts per second, an upstream's connections, or a node's open files are limited."
             "Wait; the reason says which limit it is."
@@ -130,12 +130,15 @@ codes! {
         RepeatsOnly "repeats_only" "Only repeats come"
             "All that comes is at or below the stored position, and is dropped."
             "Wait if the feed repeats its past. If it counts anew, say `tenure flow restart ID --from-start`."
-        CountsAnew "counts_anew" "Feed counts anew, and is dropped"
-            "The feed's numbering began anew on the same connection, and what comes is dropped as if it were stored."
+        CountsAnew "counts_anew" "Feed counts from the start again"
+            "The feed's numbering started again on the same connection, so its records look like repeats and are rejected."
             "Name the `session` in the codec's position, or say `tenure flow restart ID --from-start`."
         Notice "notice" "Runs, but perhaps not as meant"
-            "The flow runs, but perhaps not as meant: a column stays empty, a table is unlogged, a `where` never fits."
+            "The flow runs, but perhaps not as meant: records lack their position, a column stays empty, a table is unlogged, a `where` never fits."
             "Read the reason, and change the document or the table if it is right."
+        Incomplete "incomplete" "Feed ended with undelivered records"
+            "A finite feed has ended, but some of its records could not be read and were not sent to the receiver."
+            "Fix the feed or the codec and run `tenure flow restart ID`, or accept the gap with `tenure flow terminate ID`."
     }
 }
 
@@ -192,6 +195,7 @@ impl Code {
             | Code::NoNode
             | Code::CoordStoreRegressed
             | Code::Forced
+            | Code::Incomplete
             | Code::CountsAnew => true,
             Code::SourceUnreachable
             | Code::SourceClosed
@@ -219,7 +223,7 @@ impl Code {
             Code::SourceEnded | Code::Completed => Code::SourceClosed,
             Code::SinkSlow => Code::SinkUnreachable,
             Code::RepeatsOnly | Code::CountsAnew => Code::Quiet,
-            Code::Notice => Code::BadRecords,
+            Code::Notice | Code::Incomplete => Code::BadRecords,
             known => known,
         }
     }

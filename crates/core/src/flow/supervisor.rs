@@ -112,7 +112,7 @@ pub fn after(exit: Exit, of: &Circumstances) -> Next {
         Exit::Failed(reason) if of.told => Next::Over(Some(reason)),
         // It noticed before the node did.
         Exit::Failed(reason) if reason.code == Code::LeaseDoubtful => Next::AwaitSession(reason),
-        Exit::Failed(reason) if reason.code == Code::SourceEnded => Next::Rest(reason),
+        Exit::Failed(reason) if matches!(reason.code, Code::SourceEnded | Code::Incomplete) => Next::Rest(reason),
         Exit::Failed(reason) => Next::Retry(reason),
         Exit::Stopped | Exit::OrphanEnded if !of.told && of.live => {
             Next::Retry(Reason::new(Code::SourceClosed, "the pipeline ended although nobody had told it to"))
@@ -129,6 +129,16 @@ pub fn next_request(flow: &Document, retry: Duration, went_on: bool, lasted: Dur
         Some(every) => Some(every.0.max(retry)),
         None if went_on && is_told_position(flow) || lasted >= HEALTHY_AFTER => Some(retry),
         None => (!retry.is_zero()).then(|| retry.max(EVERY_MIN)),
+    }
+}
+
+/// True if an attempt got its feed further, so that the next one starts without the backoff of earlier failures. Without
+/// positions, a few rows may be an error message, and a short connection may repeat the same snapshot each time.
+pub fn made_progress(flow: &Document, position_moved: bool, stored: u64, lasted: Duration) -> bool {
+    const GREETING_ROWS: u64 = 3;
+    match flow.codec.position() {
+        Some(_) => position_moved,
+        None => stored > GREETING_ROWS && lasted >= EVERY_MIN,
     }
 }
 
@@ -230,5 +240,19 @@ mod tests {
         );
         assert_eq!([pause(told, 1, false, 5), pause(untold, 0, false, 10_000)], [Some(1000), Some(0)]);
         assert_eq!(pause(r#"{"url":"http://h/","every":"5s"}"#, 0, true, 5), Some(5000));
+    }
+
+    #[test]
+    fn an_error_or_a_snapshot_on_each_connect_is_no_progress() {
+        let is_progress = |codec: &str, moved, stored, millis| {
+            let flow = format!(
+                r#"{{"id":"a","source":{{"tcp":{{"address":"h:1"}}}},"codec":{codec},"sink":{{"stdout":{{}}}}}}"#
+            );
+            made_progress(&serde_json::from_str(&flow).unwrap(), moved, stored, Duration::from_millis(millis))
+        };
+        let (positioned, plain) = (r#"{"ndjson":{"position":"/n"}}"#, r#"{"lines":{}}"#);
+        assert!(is_progress(positioned, true, 0, 5) && !is_progress(positioned, false, 20, 2000));
+        assert!(is_progress(plain, false, 20, 2000));
+        assert!(!is_progress(plain, false, 1, 2000) && !is_progress(plain, false, 20, 5));
     }
 }

@@ -2,13 +2,10 @@
 
 use std::time::Duration;
 
-use super::{Reason, reason::Code};
+use super::{Reason, reason::Code, symptom::Symptom};
 
 /// A flow whose sink, or whose feed, has brought nothing forward for so long says why.
 pub const TOLD_AFTER: Duration = Duration::from_secs(10);
-
-/// So many records that were all left out are worth a question.
-const UNWANTED_TELL: u64 = 100;
 
 /// What the holder sees of a flow whose source is open. Spans are counted up to now.
 #[derive(Clone, Debug, Default)]
@@ -23,16 +20,18 @@ pub struct Vitals {
     pub writing: Option<Duration>,
     /// How long the feed has waited for a slow sink.
     pub slow: Option<Duration>,
-    /// How long, up to the last thing that came, all had been there already.
+    /// How long, up to the last thing that came, no record was above the highest position.
     pub repeating: Option<Duration>,
-    /// Records were dropped that came after one with a higher position, or with the same, on this connection.
+    /// Those records are below a position that their own connection had passed.
     pub went_back: bool,
+    /// Records were stored whose position was not above every earlier one.
+    pub is_out_of_order: bool,
     /// How long what comes has been the beginning of one record.
     pub unended: Option<Duration>,
-    /// How many records were left out.
-    pub unwanted: u64,
-    /// Others came, too.
-    pub has_records: bool,
+    /// What has been wrong with the messages since the last good record, and for how long.
+    pub symptom: Option<(Symptom, Duration)>,
+    /// The source is an API that is polled.
+    pub is_polled: bool,
     /// What the sink says of itself.
     pub remark: Option<Reason>,
     /// A column that was empty in every record so far.
@@ -48,7 +47,7 @@ impl Vitals {
             let detail = format!("the sink has worked on one batch for {seconds} s{}", because());
             // A receiver of POSTs is tried again within one write.
             let failure =
-                self.remark.clone().filter(|remark| matches!(remark.code, Code::SinkUnreachable | Code::SinkRefuses));
+                self.remark.clone().filter(|remark| matches!(remark.code, Code::SinkUnreachable | Code::SinkRefuses | Code::SecretMissing));
             return failure.or(Some(Reason::new(Code::SinkSlow, detail)));
         }
         if let Some(seconds) = long(self.slow) {
@@ -57,8 +56,8 @@ impl Vitals {
         }
         if let Some(seconds) = long(self.repeating).filter(|_| self.went_back) {
             let detail = format!(
-                "the feed's numbering began anew {seconds} s ago, and what comes is dropped as if it were there; name its \
-                 session in the codec's position, or take the feed from its beginning with `tenure flow restart --from-start`"
+                "the feed's positions went back {seconds} s ago, so the stored position no longer moves and new records are \
+                 rejected; name the `session` in the codec's position, or run `tenure flow restart --from-start`"
             );
             return Some(Reason::new(Code::CountsAnew, detail));
         }
@@ -79,24 +78,30 @@ impl Vitals {
         let then = self
             .reconnects_after
             .map_or(String::new(), |after| format!("; after {} s it is made anew", after.as_secs_f64()));
+        let sent = self.symptom.as_ref().map_or(String::new(), |(it, _)| format!("; the upstream sent: {}", it.sample));
         let detail = format!(
-            "no record for {} s (expected within {} s); the connection is open{then}",
+            "no record for {} s (expected within {} s); the connection is open{then}{sent}",
             self.silent.as_secs(),
             expected.as_secs_f64()
         );
         Some(Reason::new(Code::Quiet, detail))
     }
 
+    /// True if the notice is that the upstream's messages are of no use.
+    pub fn has_symptom(&self) -> bool {
+        self.symptom_notice().is_some()
+    }
+
+    fn symptom_notice(&self) -> Option<Reason> {
+        self.symptom.as_ref().and_then(|(symptom, lasted)| symptom.notice(*lasted, self.is_polled))
+    }
+
     /// What a person should know though rows are stored.
     pub fn notice(&self) -> Option<Reason> {
-        let repeats = || {
-            let detail = "records were dropped as repeats whose positions the feed had passed on the same connection; if they \
-                          are new, take a position that differs for each record, and rises";
-            self.went_back.then(|| Reason::new(Code::Notice, detail))
-        };
-        let unwanted = || {
-            let detail = "`where` has left out every record so far; are its places and values those of the feed?";
-            (self.unwanted >= UNWANTED_TELL && !self.has_records).then(|| Reason::new(Code::Notice, detail))
+        let order = || {
+            let detail = "records arrived late or shared a position, and were stored; a reconnect can miss such records, so \
+                          use a position that differs for each record and rises, if the feed has one";
+            self.is_out_of_order.then(|| Reason::new(Code::Notice, detail))
         };
         let column = || {
             let column = self.empty_column.as_ref()?;
@@ -105,7 +110,7 @@ impl Vitals {
             Some(Reason::new(Code::Notice, detail))
         };
         let remark = self.remark.clone().filter(|remark| remark.code == Code::Notice);
-        remark.or_else(repeats).or_else(unwanted).or_else(column)
+        self.symptom_notice().or(remark).or_else(order).or_else(column)
     }
 }
 
@@ -138,10 +143,8 @@ mod tests {
     fn what_is_only_worth_knowing_is_no_trouble() {
         let vitals = Vitals { empty_column: Some("price".to_owned()), ..Vitals::default() };
         assert_eq!((code(&vitals), vitals.notice().unwrap().code), (None, Code::Notice));
-        let repeats = Vitals { went_back: true, ..vitals.clone() }.notice().unwrap();
+        let repeats = Vitals { is_out_of_order: true, ..vitals.clone() }.notice().unwrap();
         assert!(repeats.detail.contains("differs for each record"), "{repeats}");
-        let nothing = Vitals { unwanted: 100, ..Vitals::default() };
-        assert!(nothing.notice().is_some() && Vitals { has_records: true, ..nothing }.notice().is_none());
         let unlogged = Some(Reason::new(Code::Notice, "x"));
         assert_eq!(Vitals { remark: unlogged.clone(), ..vitals }.notice(), unlogged);
     }

@@ -47,6 +47,8 @@ pub enum Input {
     InboxAt(Revision),
     /// A pipeline has opened its source.
     Running(FlowId, Token),
+    /// A pipeline that is about to end has [got its feed further](crate::flow::supervisor::made_progress).
+    Progressed(FlowId, Token),
     /// A pipeline has ended. Each [`Effect::Start`](super::Effect::Start) is answered by exactly one.
     Exited(FlowId, Token, Exit),
     /// While that attempt runs: the fences of the sinks that the flow has left are raised to its token.

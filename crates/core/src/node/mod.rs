@@ -148,6 +148,7 @@ impl NodeMachine {
             Input::InboxGone(flow, at) => self.inbox_gone(now, flow, at),
             Input::InboxAt(at) => self.inbox_reached(at),
             Input::Running(flow, token) => self.running(now, flow, token),
+            Input::Progressed(flow, token) => self.progressed(&flow, token),
             Input::Exited(flow, token, exit) => self.exited(now, flow, token, exit),
             Input::LeftFenced(flow, token) => self.left_fenced(flow, token),
             Input::FenceClosed(flow, token, closed) => self.fence_closed(now, flow, token, closed),

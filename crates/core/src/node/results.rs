@@ -41,6 +41,13 @@ impl NodeMachine {
         }
     }
 
+    pub(super) fn progressed(&mut self, flow: &FlowId, token: Token) {
+        let Some(local) = self.flows.get_mut(flow) else { return };
+        if matches!(local.stage, Stage::Running { token: runs, .. } if runs == token) {
+            local.failures = 0;
+        }
+    }
+
     /// The fences of all sinks that the flow has left are raised to that attempt.
     pub(super) fn left_fenced(&mut self, flow: FlowId, token: Token) {
         let Some(local) = self.flows.get_mut(&flow) else { return };

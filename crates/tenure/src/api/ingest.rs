@@ -13,7 +13,10 @@ use axum::{
     middleware,
     routing::post,
 };
-use tenure_connect::source::ingest::{Ingested, Inlets};
+use tenure_connect::{
+    http::charset,
+    source::ingest::{BodyRefusal, Ingested, Inlets},
+};
 use tenure_core::{id::FlowId, record::Desired};
 use tokio::time::{Instant, sleep};
 
@@ -77,7 +80,36 @@ async fn take_here(
 ) -> Result<StatusCode, Problem> {
     let token = headers.get(TOKEN).and_then(|token| token.to_str().ok()).unwrap_or_default();
     let became = inlets.post(&id, token, request::body_up_to(body, UPLOAD_MAX).await?).await;
+    if let Ingested::Refused(refusal) = became {
+        return Err(refused(refusal));
+    }
     Ok(STATUSES.iter().find(|(it, _)| *it == became).map_or(StatusCode::SERVICE_UNAVAILABLE, |(_, status)| *status))
+}
+
+fn refused(refusal: BodyRefusal) -> Problem {
+    match refusal {
+        BodyRefusal::TooLarge(why) => Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "body_too_large", why),
+        BodyRefusal::Unreadable(why) => Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "bad_records", why),
+    }
+}
+
+/// What the holder's response means.
+async fn of_response(response: reqwest::Response) -> Ingested {
+    let refusal = match response.status() {
+        StatusCode::PAYLOAD_TOO_LARGE => BodyRefusal::TooLarge,
+        StatusCode::UNPROCESSABLE_ENTITY => BodyRefusal::Unreadable,
+        status => return STATUSES.into_iter().find(|(_, it)| *it == status).map_or(Ingested::Unknown, |(it, _)| it),
+    };
+    response
+        .json::<Problem>()
+        .await
+        .map_or(Ingested::Unknown, |problem| Ingested::Refused(refusal(problem.detail.clone())))
+}
+
+/// The body as UTF-8, if its byte order mark or its `Content-Type` names another encoding.
+fn as_utf8(body: Bytes, headers: &HeaderMap) -> Bytes {
+    let named = headers.get(header::CONTENT_TYPE).and_then(|value| charset(value.to_str().ok()?));
+    tenure_connect::encoding::to_utf8(&body, named).map_or(body, Bytes::from)
 }
 
 async fn take(
@@ -100,11 +132,11 @@ async fn take(
     }
     endpoint.wait_for(&id).await?;
     if body.size_hint().upper().is_some_and(|length| length <= UNCHECKED_MAX) {
-        return deliver(&endpoint, &id, token, request::body(body).await?).await;
+        return deliver(&endpoint, &id, token, as_utf8(request::body(body).await?, &headers)).await;
     }
     deliver(&endpoint, &id, token, Bytes::new()).await?;
     let body = endpoint.uploads.read(&id, body).await?;
-    deliver(&endpoint, &id, token, body).await
+    deliver(&endpoint, &id, token, as_utf8(body, &headers)).await
 }
 
 fn wrong_token() -> Problem {
@@ -126,6 +158,7 @@ async fn deliver(endpoint: &Endpoint, id: &FlowId, token: &str, body: Bytes) -> 
             Ingested::NotHere => return Err(Problem::not_now("no_home", "the flow does not run now")),
             Ingested::WrongToken => return Err(wrong_token()),
             Ingested::Busy => return Err(Problem::not_now("busy", "too many bodies wait for this flow")),
+            Ingested::Refused(refusal) => return Err(refused(refusal)),
             Ingested::Unknown => {
                 return Err(
                     Problem::not_now("outcome_unknown", "the flow was interrupted; send it again").changed(PERHAPS)
@@ -179,12 +212,7 @@ impl Endpoint {
         for node in neighbours.urls(&api) {
             let Ok(call) = neighbours.call(Method::POST, &node, &format!("{INLETS}{id}"), None) else { continue };
             match call.header(TOKEN, token).body(body.clone()).send().await {
-                Ok(answer) => {
-                    return STATUSES
-                        .iter()
-                        .find(|(_, it)| *it == answer.status())
-                        .map_or(Ingested::Unknown, |(it, _)| *it);
-                }
+                Ok(response) => return of_response(response).await,
                 Err(error) if error.is_connect() => (),
                 Err(_) => return Ingested::Unknown,
             }

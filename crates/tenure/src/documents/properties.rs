@@ -13,7 +13,7 @@ use tenure_core::flow::{
     spec::{
         self, AnswerRule, Codec, Column, Condition, Exec, Hello, Keepalive, Lines, Ndjson, OnConflict, OrderedPosition,
         Placement, Position, PositionOrder, Postgres, Readers, Secret, Sink, Source, Span, Sqlite, Stdout, Step,
-        Supervision, Tcp, Text, TypedColumn, Values, WebSocket,
+        Subprotocols, Supervision, Tcp, Text, TypedColumn, Values, WebSocket,
     },
 };
 
@@ -89,7 +89,7 @@ fn a_source() -> BoxedStrategy<Source> {
             keepalive,
             answers,
             headers,
-            subprotocol,
+            subprotocol: subprotocol.map(Subprotocols::Text),
             tls_ca,
             tls_cert,
             tls_key,
@@ -142,7 +142,11 @@ fn a_sink() -> BoxedStrategy<Sink> {
     let column = prop_oneof![
         Just(Column::At("/a".to_owned())),
         a_text().prop_map(Column::At),
-        (a_text(), option::of(a_text())).prop_map(|(at, sql_type)| Column::Typed(TypedColumn { at, sql_type })),
+        (a_text(), option::of(a_text())).prop_map(|(at, sql_type)| Column::Typed(TypedColumn {
+            at,
+            sql_type,
+            date_order: None
+        })),
     ];
     let columns = move || {
         vec((prop_oneof!["[a-z]{1,3}", a_text()], column.clone()), 0..3).prop_map(|all| all.into_iter().collect())

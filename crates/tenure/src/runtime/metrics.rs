@@ -19,6 +19,10 @@ pub struct Metrics {
     pub bytes: Counter<u64, AtomicU64>,
     /// Bad records kept aside.
     pub rejected: Counter<u64, AtomicU64>,
+    /// Records dropped because they were stored before.
+    pub repeated: Counter<u64, AtomicU64>,
+    /// Records that `where` filtered out.
+    pub filtered: Counter<u64, AtomicU64>,
     /// Flows in this node's hand.
     pub flows: Gauge<i64, AtomicI64>,
     /// Of these, running.
@@ -42,6 +46,8 @@ impl Metrics {
         registry.register("records_settled", "Records durable in their sink", self.settled.clone());
         registry.register("bytes_received", "Bytes received from sources", self.bytes.clone());
         registry.register("records_rejected", "Bad records kept aside", self.rejected.clone());
+        registry.register("records_repeated", "Records dropped because they were stored before", self.repeated.clone());
+        registry.register("records_filtered", "Records that a flow filtered out", self.filtered.clone());
         registry.register("flows_held", "Flows in this node's hand", self.flows.clone());
         registry.register("flows_running", "Flows whose source is open on this node", self.running.clone());
         registry.register("pipeline_starts", "Pipelines started", self.starts.clone());

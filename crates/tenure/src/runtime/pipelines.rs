@@ -48,6 +48,10 @@ pub struct Totals {
     pub bytes: u64,
     /// Bad records kept aside.
     pub rejected: u64,
+    /// Records dropped because they were stored before.
+    pub repeated: u64,
+    /// Records that `where` filtered out.
+    pub filtered: u64,
 }
 
 impl Totals {
@@ -55,6 +59,8 @@ impl Totals {
         self.settled += gauge.settled.load(Ordering::Relaxed);
         self.bytes += gauge.bytes.load(Ordering::Relaxed);
         self.rejected += gauge.rejected.load(Ordering::Relaxed);
+        self.repeated += gauge.repeated.load(Ordering::Relaxed);
+        self.filtered += gauge.unwanted.load(Ordering::Relaxed);
     }
 }
 
@@ -180,12 +186,17 @@ impl Pipelines {
                 && let Some(running) = table.running.remove(&flow)
             {
                 table.ended.add(&running.gauge);
+                if running.gauge.made_progress.load(Ordering::Relaxed) {
+                    drop(self.to_node.send(Input::Progressed(flow.clone(), token)));
+                }
             }
         }
         match &exit {
             Exit::Stopped | Exit::OrphanEnded => (),
             Exit::Finished => info!(%flow, %token, "the feed is complete"),
-            Exit::Failed(reason) if reason.code == Code::SourceEnded => info!(%flow, %token, %reason, "flow rests"),
+            Exit::Failed(reason) if matches!(reason.code, Code::SourceEnded | Code::Incomplete) => {
+                info!(%flow, %token, %reason, "flow rests")
+            }
             // It waits for its turn, and so may hundreds: the log tells of their node.
             Exit::Failed(reason) if reason.code == Code::Paced => (),
             Exit::Failed(reason) => {

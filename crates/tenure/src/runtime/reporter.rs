@@ -200,6 +200,8 @@ impl Reporter {
             (&self.metrics.settled, totals.settled),
             (&self.metrics.bytes, totals.bytes),
             (&self.metrics.rejected, totals.rejected),
+            (&self.metrics.repeated, totals.repeated),
+            (&self.metrics.filtered, totals.filtered),
         ] {
             counter.inc_by(total.saturating_sub(counter.get()));
         }
@@ -221,7 +223,11 @@ impl Reporter {
         let reason = match stage {
             Word::Running => {
                 let trouble = vitals.as_ref().and_then(Vitals::trouble);
-                trouble.or_else(|| self.bad_records(now, &flow, local)).or_else(|| vitals?.notice())
+                let notice = vitals.as_ref().and_then(Vitals::notice);
+                // A few bad records must not hide that the good ones are useless.
+                let is_symptom = vitals.as_ref().is_some_and(Vitals::has_symptom);
+                let bad_records = || self.bad_records(now, &flow, local, gauge.as_deref()).filter(|_| !is_symptom);
+                trouble.or_else(bad_records).or(notice)
             }
             Word::Starting if matches!(local.stage, Stage::Queued) => Some(waits_because(machine, local)),
             Word::Starting => hurdle(local, gauge.as_deref(), pipelines).or_else(|| local.reason.clone()),
@@ -241,10 +247,11 @@ impl Reporter {
         })
     }
 
-    fn bad_records(&self, now: Moment, flow: &FlowId, local: &Local) -> Option<Reason> {
+    fn bad_records(&self, now: Moment, flow: &FlowId, local: &Local, gauge: Option<&Gauge>) -> Option<Reason> {
         let aside = self.aside.get(flow).filter(|aside| now.since(aside.last) < ASIDE_SHOWN)?;
+        let latest = gauge.and_then(Gauge::last_rejected).map_or(String::new(), |it| format!("; the latest: {it}"));
         if matches!(&local.stage, Stage::Running { order, .. } if order.flow.document.sink.table().is_none()) {
-            let detail = format!("{} bad records were left out; this sink has no place to keep them", aside.count);
+            let detail = format!("{} bad records were not delivered; they are in rejected/{flow}.ndjson in the node's data directory{latest}", aside.count);
             return Some(Reason::new(Code::BadRecords, detail));
         }
         let kept = match aside.count {
@@ -253,7 +260,7 @@ impl Reporter {
             }
             count => format!("{count} bad records are kept aside"),
         };
-        let detail = format!("{kept} with their errors, in the sink's table tenure_rejected");
+        let detail = format!("{kept} with their errors, in the sink's table tenure_rejected{latest}");
         Some(Reason::new(Code::BadRecords, detail))
     }
 
@@ -322,8 +329,9 @@ fn vitals(now: Moment, local: &Local, gauge: Option<&Gauge>) -> Option<Vitals> {
         repeating: gauge.repeating.span(last),
         went_back: gauge.went_back.load(Ordering::Relaxed),
         unended: gauge.unended.span(now),
-        unwanted: gauge.unwanted.load(Ordering::Relaxed),
-        has_records: gauge.last_record.load(Ordering::Relaxed) > 0,
+        is_out_of_order: gauge.is_out_of_order.load(Ordering::Relaxed),
+        symptom: gauge.symptom(now),
+        is_polled: document.source.http.as_ref().is_some_and(|http| !http.events),
         remark: gauge.remark(),
         empty_column: empty.and_then(|at| columns?.keys().nth(at as usize).cloned()),
     })

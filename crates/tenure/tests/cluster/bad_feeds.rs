@@ -42,11 +42,10 @@ async fn feeds_that_misbehave_are_stated_for_what_they_are_and_disturb_nobody() 
         (REFUSES, &["source_closed", "source_unreachable", "source_failed"][..]),
         (SILENT, &["quiet"]),
         (NOBODY, &["source_unreachable"]),
-        (HALF_UTF8_MESSAGE, &["source_failed"]),
     ] {
         is_stated(&mut bed, feed, codes).await;
     }
-    for feed in [LONG_LINE, HALF_UTF8] {
+    for feed in [LONG_LINE, HALF_UTF8, HALF_UTF8_MESSAGE] {
         is_kept_aside(&bed, feed).await;
     }
     until("the flood lands, too", PATIENCE, || async {

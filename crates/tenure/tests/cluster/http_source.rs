@@ -192,7 +192,7 @@ async fn an_answer_that_is_no_feed_is_named_and_204_is_not_asked_again() {
         ("200 OK\r\nContent-Encoding: gzip", false, "answers with gzip"),
         ("302 Found\r\nLocation: /5", false, "redirects more than 5 times"),
         ("200 OK\r\nContent-Type: application/json", false, "raise the codec's max_line"),
-        (HANGS, true, "was not open within"),
+        (HANGS, true, "connected, but no response within 10s"),
         ("200 OK", false, "`every` is for answers"),
     ];
     let upstream = Upstream::start(|request| {

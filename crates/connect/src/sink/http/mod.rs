@@ -4,7 +4,13 @@
 mod connection;
 mod receiver;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -77,6 +83,10 @@ struct Push {
     resumes: bool,
     /// That, or its sender still has it.
     comes_again: bool,
+    is_finite: bool,
+    /// A finite feed had a record that cannot be sent. The checkpoint stays before it, so that no later attempt can
+    /// complete the flow without meeting it again.
+    has_gap: AtomicBool,
     receiver: Box<dyn Receiver>,
     checkpoints: Arc<dyn Checkpoints>,
     world: Arc<dyn World>,
@@ -99,6 +109,8 @@ impl PushSink {
             about: about(spec),
             resumes,
             comes_again: resumes || spec.source.ingest.is_some(),
+            is_finite: spec.source.finite,
+            has_gap: AtomicBool::new(false),
             receiver,
             checkpoints,
             world,
@@ -138,7 +150,8 @@ impl FlowSink for PushSink {
             if let Err(reason) = delivered {
                 return Written::Failed(reason);
             }
-            if let Some(Position(position)) = batch.position {
+            push.has_gap.fetch_or(push.is_finite && !batch.rejected.is_empty(), Ordering::Relaxed);
+            if let Some(Position(position)) = batch.position.filter(|_| !push.has_gap.load(Ordering::Relaxed)) {
                 let (about, position) = (push.about.to_string(), position.into());
                 push.checkpoints
                     .settled(&grant, Checkpoint { token: grant.token, seq, origin: grant.origin, about, position });

@@ -1,16 +1,14 @@
 //! The body of an answer, as a feed.
 
-use std::{
-    task::{Context, Poll, ready},
-    time::Duration,
-};
+use std::task::{Context, Poll, ready};
 
+use encoding_rs::Encoding;
 use serde::de::IgnoredAny;
 use tenure_core::flow::{Reason, reason::Code};
 
 use crate::{
     http::HttpBody,
-    source::{Chunk, End, Source, events::Events, upstreams::Call},
+    source::{Chunk, End, Ending, Source, events::Events, upstreams::Call},
 };
 
 pub(super) struct ResponseBody {
@@ -22,6 +20,11 @@ pub(super) struct ResponseBody {
     pub(super) place: String,
     pub(super) call: Call,
     pub(super) has_ended: bool,
+    pub(super) etag: Option<Box<str>>,
+    /// An encoding whose line ends are those of ASCII. The codec decodes each record.
+    pub(super) charset: Option<&'static Encoding>,
+    /// For any other encoding, such as UTF-16.
+    pub(super) transcoder: Option<Box<encoding_rs::Decoder>>,
 }
 
 /// Where the body's records end.
@@ -40,7 +43,13 @@ impl Source for ResponseBody {
         let detail = match ready!(self.body.poll_next(cx)) {
             Ok(Some(bytes)) => {
                 self.call.hears();
-                let read = self.framing.read(&bytes, &mut |bytes| take(Chunk { bytes, end: End::Open }));
+                let transcoded = self.transcoder.as_mut().map(|decoder| {
+                    let mut text =
+                        String::with_capacity(decoder.max_utf8_buffer_length(bytes.len()).unwrap_or_default());
+                    let _has_room = decoder.decode_to_string(&bytes, &mut text, false);
+                    text
+                });
+                let read = self.framing.read(transcoded.as_ref().map_or(&bytes[..], String::as_bytes), take);
                 return Poll::Ready(
                     read.map_err(|why| Reason::new(Code::SourceFailed, format!("{} {why}", self.place))),
                 );
@@ -61,19 +70,20 @@ impl Source for ResponseBody {
         Poll::Ready(Err(Reason::new(Code::SourceClosed, detail)))
     }
 
-    fn again_after(&self) -> Option<Duration> {
-        self.has_ended.then_some(if let Framing::Events(events) = &self.framing {
-            events.retry
-        } else {
-            Duration::ZERO
-        })
+    fn ending(&self) -> Ending {
+        let retry = if let Framing::Events(events) = &self.framing { events.retry } else { None };
+        Ending { is_complete: self.has_ended, retry, etag: self.etag.clone().filter(|_| self.has_ended) }
+    }
+
+    fn charset(&self) -> Option<&'static Encoding> {
+        self.charset
     }
 }
 
 impl Framing {
-    fn read(&mut self, bytes: &[u8], take: &mut dyn FnMut(&[u8])) -> Result<(), String> {
+    fn read(&mut self, bytes: &[u8], take: &mut dyn FnMut(Chunk<'_>)) -> Result<(), String> {
         match self {
-            Framing::Lines => take(bytes),
+            Framing::Lines => take(Chunk { bytes, end: End::Open }),
             Framing::Events(events) => events.read(bytes, take),
             Framing::Message { gathered, most } => {
                 gathered.extend(bytes);
@@ -82,7 +92,7 @@ impl Framing {
                     if first.is_none_or(|line| serde_json::from_slice::<IgnoredAny>(line).is_err()) {
                         return Err(format!("answers with more than {most} bytes at once; raise the codec's max_line"));
                     }
-                    take(gathered);
+                    take(Chunk { bytes: gathered, end: End::Open });
                     *self = Framing::Lines;
                 }
             }

@@ -402,9 +402,10 @@ fn repeats_of_an_inclusive_feed_are_dropped_and_counted() {
 
 #[test]
 fn a_feed_that_sends_its_whole_past_again_is_read_to_its_end() {
-    let mut stage = Stage::new(positioned("increasing"), grant(RideThrough, 1));
-    stage.script.sends(&records([1_000_000]));
-    assert_eq!(stage.run(), None);
+    let mut first = Stage::new(positioned("increasing"), grant(RideThrough, 1));
+    first.script.sends(&records([1_000_000]));
+    assert_eq!(first.run(), None);
+    let mut stage = Stage::with_sink(positioned("increasing"), grant(RideThrough, 2), first.log, first.sink);
     (0..20).for_each(|_| stage.script.sends(&records(100_000..110_000)));
     stage.script.sends(&records([1_000_001]));
     assert_eq!(stage.run(), None);

@@ -301,7 +301,7 @@ async fn what_answers_without_a_websocket_is_named() {
 }
 
 #[tokio::test]
-async fn a_message_of_ten_mebibytes_is_read_and_one_beyond_all_limits_ends_the_connection() {
+async fn a_message_of_ten_mebibytes_is_read_and_one_beyond_all_limits_is_cut_short() {
     let (listener, address) = listen().await;
     tokio::spawn(async move {
         let mut socket = accept(&listener).await;
@@ -311,9 +311,8 @@ async fn a_message_of_ten_mebibytes_is_read_and_one_beyond_all_limits_ends_the_c
     let ws = format!(r#"{{"websocket": {{"url": "ws://{address}/"}}}}"#);
     let mut source = open(&sources(), &ws, None).await.unwrap();
     let (got, reason) = drain(&mut *source).await;
-    assert_eq!(got.len(), (10 << 20) + 1);
-    assert_eq!(reason.code, Code::SourceFailed);
-    assert!(reason.detail.contains("max_line"), "{reason}");
+    assert_eq!(got.len(), (10 << 20) + 1 + tenure_connect::record::REJECTED_KEEP);
+    assert_eq!(reason.code, Code::SourceClosed);
 }
 
 #[tokio::test]

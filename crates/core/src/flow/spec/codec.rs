@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::Values;
+use super::{LINE_MAX_DEFAULT, MESSAGE_MAX_DEFAULT, Values};
 
 /// How bytes become records.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
@@ -23,6 +23,20 @@ impl Codec {
         match self {
             Codec::Ndjson(_) => "ndjson",
             Codec::Lines(_) => "lines",
+        }
+    }
+
+    /// The longest record in bytes.
+    pub fn max_record(&self) -> u32 {
+        let (Codec::Ndjson(Ndjson { max_line, .. }) | Codec::Lines(Lines { max_line })) = self;
+        max_line.unwrap_or(LINE_MAX_DEFAULT)
+    }
+
+    /// The longest line or message in bytes. With `each` it holds many records.
+    pub fn max_message(&self) -> u32 {
+        match self {
+            Codec::Ndjson(Ndjson { each: Some(_), .. }) => self.max_record().max(MESSAGE_MAX_DEFAULT),
+            Codec::Ndjson(_) | Codec::Lines(_) => self.max_record(),
         }
     }
 
@@ -48,10 +62,11 @@ pub struct Ndjson {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub each: Option<String>,
     /// Only records with these values are stored, by JSON pointer, such as `{ /type: trade }` or
-    /// `{ /type: [trade, quote] }`. The others are counted. `null` is for a place with nothing in it.
+    /// `{ /type: [trade, quote] }`. The others are counted, and advance the position. `null` is for a place with nothing in it.
     #[serde(rename = "where", default, skip_serializing_if = "BTreeMap::is_empty")]
     pub only: BTreeMap<String, Values>,
-    /// The longest line in bytes; a longer one is kept aside as a bad record. Default 1 MiB.
+    /// The longest record in bytes; a longer one is rejected. Default 1 MiB. With `each` it limits an element, and a
+    /// message may have 16 MiB.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_line: Option<u32>,
 }
@@ -82,7 +97,7 @@ pub enum Position {
 pub struct OrderedPosition {
     /// A JSON pointer (RFC 6901).
     pub at: String,
-    /// `increasing`: records not above the settled position are dropped and counted. When the flow is given
+    /// `increasing`: records that the feed sends again are dropped and counted. When the flow is given
     /// another feed, whose positions may be lower, restart it `--from-start`.
     #[serde(default)]
     pub order: PositionOrder,

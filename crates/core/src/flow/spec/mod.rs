@@ -21,10 +21,10 @@ use crate::id::FlowId;
 pub use codec::{Codec, Lines, Ndjson, OrderedPosition, Position, PositionOrder, around};
 pub use secret::{HIDDEN, HasSecrets, Sealed, Secret};
 pub use sink::{
-    Column, Database, DateOrder, FieldType, HttpSink, MongoDbSink, OnConflict, ParamColumn, Postgres, Sink, Sqlite, Stdout, Table,
-    TypedColumn,
+    Column, Database, DateOrder, FieldType, HttpSink, MongoDbSink, OnConflict, ParamColumn, Postgres, Sink, Sqlite,
+    Stdout, Table, TypedColumn,
 };
-pub use source::{Exec, HttpSource, Ingest, Readers, Source, SourceKind, Tcp, WebSocket};
+pub use source::{Exec, HttpSource, Ingest, Readers, Source, SourceKind, Subprotocols, Tcp, WebSocket};
 pub use span::Span;
 pub use talk::{AnswerRule, Condition, Hello, Keepalive, Step, Talk, Text};
 pub use template::{MessageKind, fill, fill_message, leading, placeholders};
@@ -34,6 +34,8 @@ pub use values::{Value, Values};
 pub const DOCUMENT_MAX: usize = 256 * 1024;
 /// The longest record a codec accepts unless the flow says otherwise.
 pub const LINE_MAX_DEFAULT: u32 = 1024 * 1024;
+/// The longest message of several records, unless the flow allows longer records than this.
+pub const MESSAGE_MAX_DEFAULT: u32 = 16 * 1024 * 1024;
 /// The shortest `supervision.freshness`: holders look once a second or so.
 pub const FRESHNESS_MIN: Duration = Duration::from_secs(1);
 /// The shortest `every`, of a keepalive or a request.
@@ -147,7 +149,9 @@ impl Document {
     pub fn reconnects_after(&self) -> Option<Duration> {
         let Supervision { freshness, reconnect, .. } = self.supervision;
         let usual = || self.codec.position().and(freshness).map(|span| (span.0 * 4).max(Duration::from_secs(60)));
-        let polled = self.source.http.as_ref().and_then(|http| http.every).map(|_| Duration::from_secs(60));
+        let polled = self.source.http.as_ref().filter(|http| http.every.is_some());
+        let polled =
+            polled.map(|http| http.response_timeout.map_or(Duration::ZERO, |it| it.0).max(Duration::from_secs(60)));
         reconnect.map(|span| span.0).or(polled).or_else(usual).filter(|after| !after.is_zero())
     }
 }
@@ -338,7 +342,9 @@ mod tests {
     fn a_pointer_deeper_than_any_record_is_refused_wherever_it_is() {
         for (parts, is_refused) in [(MAX_POINTER_PARTS, false), (MAX_POINTER_PARTS + 1, true), (30_000, true)] {
             let pointer = "/a".repeat(parts);
-            let codec = format!(r#"{{"ndjson": {{"position": "{pointer}", "each": "{pointer}", "where": {{"^{pointer}": 1}}}}}}"#);
+            let codec = format!(
+                r#"{{"ndjson": {{"position": "{pointer}", "each": "{pointer}", "where": {{"^{pointer}": 1}}}}}}"#
+            );
             let found = problems(&codec, "t", &format!(r#"{{"c": "{pointer}"}}"#));
             assert_eq!(found.len(), if is_refused { 4 } else { 0 }, "{parts}");
             assert!(found.iter().all(|problem| problem.ends_with("at most 127 deep")));

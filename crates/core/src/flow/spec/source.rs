@@ -177,9 +177,9 @@ pub struct WebSocket {
     /// parameters.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub headers: BTreeMap<String, Text>,
-    /// The subprotocol to ask for.
+    /// The subprotocol to ask for, or several to offer; may use parameters.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub subprotocol: Option<String>,
+    pub subprotocol: Option<Subprotocols>,
     /// A PEM file with further certificate authorities to trust.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls_ca: Option<String>,
@@ -189,6 +189,28 @@ pub struct WebSocket {
     /// A PEM file with the key to it. Default: the same file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls_key: Option<String>,
+}
+
+/// The subprotocols that a WebSocket offers.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(untagged, expecting = "a name, or a list of names")]
+#[schemars(inline)]
+pub enum Subprotocols {
+    /// One name, or several with commas between them.
+    Text(String),
+    /// Several names.
+    List(Vec<String>),
+}
+
+impl Subprotocols {
+    /// Each name, in the order of preference.
+    pub fn names(&self) -> impl Iterator<Item = &str> {
+        let texts = match self {
+            Subprotocols::Text(text) => std::slice::from_ref(text),
+            Subprotocols::List(texts) => texts,
+        };
+        texts.iter().flat_map(|text| text.split(',')).map(str::trim).filter(|name| !name.is_empty())
+    }
 }
 
 /// An HTTP source.
@@ -204,6 +226,10 @@ pub struct HttpSource {
     /// Ask again so long after the end of each answer, such as `10s`; at least `1s`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub every: Option<Span>,
+    /// How long to wait for the response headers once connected, such as `90s` for a long poll; `1s` to `1h`. Default
+    /// `10s`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub response_timeout: Option<Span>,
     /// Headers of the request, such as `authorization`; may use `{position}` and parameters.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub headers: BTreeMap<String, Text>,

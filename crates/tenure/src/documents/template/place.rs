@@ -27,7 +27,7 @@ impl Place {
             ["labels" | "codec" | "placement" | "supervision", ..]
             | ["params", _, "text"]
             | ["source", "readers"]
-            | ["source", _, "address" | "tls" | "events" | "every"]
+            | ["source", _, "address" | "tls" | "events" | "every" | "response_timeout"]
             | ["source", _, "keepalive", "every"]
             | ["source", _, "hello", _, "expect", ..]
             | ["source", _, "answers", _, "to", ..]
@@ -46,7 +46,7 @@ impl Place {
 /// A value that the key at that path takes, with which a template is tried before there are rows.
 pub(super) fn sample(path: &[&str]) -> &'static str {
     match path.last().copied() {
-        Some("freshness" | "reconnect" | "every") => "1s",
+        Some("freshness" | "reconnect" | "every" | "response_timeout") => "1s",
         Some("readers") => "many",
         Some("on_lease_loss") => "stop",
         Some("on_conflict") => "skip",

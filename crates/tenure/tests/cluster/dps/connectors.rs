@@ -95,14 +95,15 @@ async fn a_batch_is_sent_again_if_its_200_breaks_off() {
 }
 
 #[tokio::test]
-async fn a_flow_without_a_database_does_not_say_that_bad_records_are_kept() {
+async fn a_flow_without_a_database_refuses_a_body_with_a_bad_record() {
     let (mut bed, plane) = data_plane(&["all"], &FeedPlan::new(1), false).await;
     let (source, sink) =
         (json!({ "ingest": { "token": { "value": "t" } } }), json!({ "http": { "url": plane.partner.url } }));
     let api = bed.api();
     api.put(&json!({ "id": "f", "source": source, "codec": { "ndjson": {} }, "sink": sink })).await.unwrap();
     bed.even().await;
-    plane.http.post(format!("{}/data/f", plane.urls[0].1)).bearer_auth("t").body("{}\nno JSON\n").send().await.unwrap();
-    let is_told = async || api.flow("f").await.unwrap()["reason"].to_string().contains("1 bad records were left out");
-    until("it says so", PATIENCE, is_told).await;
+    let request = plane.http.post(format!("{}/data/f", plane.urls[0].1)).bearer_auth("t").body("{}\nno JSON\n");
+    let response = request.send().await.unwrap();
+    assert_eq!(response.status(), 422);
+    assert!(response.text().await.unwrap().contains("record 2: not JSON"));
 }

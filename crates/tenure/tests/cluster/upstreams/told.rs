@@ -13,8 +13,8 @@ use crate::support::cluster::{Bed, PATIENCE, figure, until};
 type Says = fn(u64) -> String;
 
 const FEEDS: [(&str, Says, &str, &str); 4] = [
-    ("twice", |n| format!("{{\"n\":{n}}}\n{{\"n\":{n}}}\n"), "notice", "differs for each record"),
-    ("anew", |n| format!("{{\"n\":{}}}\n", if n < 9 { n } else { n % 5 }), "counts_anew", "numbering began anew"),
+    ("twice", |n| format!("{{\"n\":{n}}}\n{{\"n\":{n},\"other\":1}}\n"), "notice", "differs for each record"),
+    ("anew", |n| format!("{{\"n\":{}}}\n", if n < 9 { n } else { n % 5 }), "counts_anew", "positions went back"),
     ("endless", |n| format!("{{\"n\":{n}}} "), "quiet", "one record that does not end"),
     ("unwanted", |n| format!("{{\"n\":{n},\"type\":\"Trade\"}}\n"), "notice", "`where` has left out every record"),
 ];

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::{Complaints, check_pointer};
 use crate::flow::spec::{
-    Codec, Document, EVERY_MIN, Hello, Keepalive, Source, SourceKind, Span, Step, Talk, Text, leading, placeholders,
+    Codec, Document, EVERY_MIN, Hello, Keepalive, Source, SourceKind, Span, Step, Subprotocols, Talk, Text, leading, placeholders,
 };
 
 impl Document {
@@ -47,8 +47,11 @@ impl Document {
                 check_own_certificate("source.websocket", ws.tls_cert.as_ref(), ws.tls_key.as_ref(), wrong);
                 self.check_talk("source.websocket", wrong);
                 self.check_headers("source.websocket", &ws.headers, wrong);
-                if ws.subprotocol.as_ref().is_some_and(|name| !name.bytes().all(|b| b.is_ascii_graphic())) {
-                    wrong.add("source.websocket.subprotocol", "is not the name of a subprotocol");
+                for name in ws.subprotocol.iter().flat_map(Subprotocols::names) {
+                    self.check_template("source.websocket.subprotocol", name, wrong);
+                    if !name.bytes().all(|b| b.is_ascii_graphic()) {
+                        wrong.add("source.websocket.subprotocol", "is not the name of a subprotocol");
+                    }
                 }
             }
             SourceKind::Http(http) => {
@@ -57,6 +60,9 @@ impl Document {
                 check_own_certificate("source.http", http.tls_cert.as_ref(), http.tls_key.as_ref(), wrong);
                 self.check_headers("source.http", &http.headers, wrong);
                 http.every.into_iter().for_each(|every| check_every("source.http.every".to_owned(), every, wrong));
+                if let Some(timeout) = http.response_timeout.filter(|it| !(1..=3600).contains(&it.0.as_secs())) {
+                    wrong.add("source.http.response_timeout", format!("{timeout} is out of range; it must be 1s to 1h"));
+                }
             }
             SourceKind::Ingest(_) => (),
             SourceKind::Exec(exec) => {

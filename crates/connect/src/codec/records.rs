@@ -1,0 +1,222 @@
+//! What becomes of each record of a message: a row, a repeat, a filtered record or a rejected one.
+
+use tenure_core::flow::{
+    spec::{Codec, Spec},
+    symptom::SymptomKind,
+};
+
+use super::{
+    Decoded, Mark,
+    message::Message,
+    ndjson::{self, Read},
+    observer::Observer,
+    repeats::{Novelty, Repeats},
+    row::{Content, Record, RowReader},
+};
+use crate::record::{Batch, Position, Rejected, Rows};
+
+/// The rows of one message may take this much memory, and [`ROW_BYTES_PER_BYTE`] for each byte of the message. Columns
+/// copy values, and a `^/` column copies one into every row, so a small message could otherwise fill a node's memory.
+const MESSAGE_ROW_BYTES: usize = 32 * 1024 * 1024;
+const ROW_BYTES_PER_BYTE: usize = 3;
+
+/// Decides what becomes of the records of one flow.
+#[derive(Debug)]
+pub(super) struct Records {
+    pub(super) rows: RowReader,
+    /// How messages are read that may hold several records.
+    each: Option<Box<Message>>,
+    /// None if positions have no order.
+    pub(super) repeats: Option<Box<Repeats>>,
+    pub(super) observer: Observer,
+    /// The longest element of a message.
+    max_record: u32,
+    /// The sender is told that all of its body is kept, so a message without records is rejected and not filtered.
+    is_ingest: bool,
+    /// The sink is at-least-once anyway, so it gets the records that it may have had before.
+    takes_repeats: bool,
+}
+
+/// One message, while it is read.
+struct Reading<'b, 't> {
+    batch: &'b mut Batch,
+    decoded: Decoded,
+    /// What the rows may weigh, less the message's rejected records.
+    max_weight: usize,
+    is_too_heavy: bool,
+    /// The position of its last record that has one.
+    last_mark: Option<Mark<'t>>,
+}
+
+impl Records {
+    pub(super) fn new(spec: &Spec, stored: Option<Position>) -> Records {
+        let rows = RowReader::new(spec);
+        let each = match &spec.codec {
+            Codec::Ndjson(codec) => Message::new(codec, &rows.columns).map(Box::new),
+            Codec::Lines(_) => None,
+        };
+        Records {
+            rows,
+            each,
+            repeats: Repeats::above(spec, stored),
+            observer: Observer::default(),
+            max_record: spec.codec.max_record(),
+            is_ingest: spec.source.ingest.is_some(),
+            takes_repeats: spec.sink.database().is_none(),
+        }
+    }
+
+    /// Takes one line or message into the batch.
+    pub(super) fn message(&mut self, text: &str, batch: &mut Batch) -> Decoded {
+        let (extent, rejected) = (batch.rows.extent(), batch.rejected.len());
+        let limit = MESSAGE_ROW_BYTES + ROW_BYTES_PER_BYTE * text.len();
+        let max_weight = batch.rows.weight() + limit;
+        let mut reading =
+            Reading { batch, decoded: Decoded::default(), max_weight, is_too_heavy: false, last_mark: None };
+        match self.each.take() {
+            Some(mut each) => {
+                self.elements(&mut each, text, limit, &mut reading);
+                self.each = Some(each);
+            }
+            None => self.record(text, None, true, &mut reading),
+        }
+        let Reading { batch, mut decoded, is_too_heavy, last_mark, .. } = reading;
+        if is_too_heavy {
+            batch.rows.truncate(extent);
+            batch.rejected.truncate(rejected);
+            batch.rejected.shrink_to_fit();
+            self.repeats.iter_mut().for_each(|repeats| repeats.cancel_message());
+            let error = format!(
+                "the rows of this message would take more than {} MiB; send smaller messages, or copy less into each row",
+                limit >> 20
+            );
+            return self.unreadable(Rejected::new(error, text.as_bytes()), batch);
+        }
+        decoded.has_moved = self.advance(last_mark.as_ref(), batch);
+        decoded.lacks_position = decoded.rows > 0 && last_mark.is_none() && self.rows.has_positions();
+        let is_good = decoded.rows + decoded.repeated > 0 && self.observer.symptom().is_none();
+        self.observer.message(text.as_bytes(), last_mark.is_some(), is_good);
+        decoded
+    }
+
+    /// Keeps a message that has no readable record.
+    pub(super) fn unreadable(&mut self, rejected: Rejected, batch: &mut Batch) -> Decoded {
+        self.observer.message(&rejected.raw, false, false);
+        batch.rejected.push(rejected);
+        Decoded::REJECTED
+    }
+
+    /// Takes a position that came without a record.
+    pub(super) fn position(&mut self, mark: &Mark<'_>, batch: &mut Batch) -> Decoded {
+        self.repeats.iter_mut().for_each(|repeats| repeats.pass(mark));
+        Decoded { has_moved: self.advance(Some(mark), batch), ..Decoded::default() }
+    }
+
+    /// Ends a message. True if the batch has a new position.
+    fn advance(&mut self, last: Option<&Mark<'_>>, batch: &mut Batch) -> bool {
+        let position = match &mut self.repeats {
+            Some(repeats) => repeats.end_message().map(|position| &*position.0),
+            None => last.map(|mark| &*mark.text),
+        };
+        position.map(|position| batch.position.get_or_insert_default().set(position)).is_some()
+    }
+
+    fn elements<'t>(&mut self, each: &mut Message, text: &'t str, limit: usize, reading: &mut Reading<'_, 't>) {
+        match each.read(text, limit) {
+            Ok((Read { position: Some(records), is_wanted, .. }, around)) if records.text != "null" => {
+                self.observer.no_news();
+                ndjson::elements_while(records, |record| {
+                    if record.len() <= self.max_record as usize {
+                        self.record(record, Some(around).filter(|_| is_wanted), is_wanted, reading);
+                    } else {
+                        reading.reject(Rejected::too_long(record.as_bytes(), record.len() as u64, "max_line"));
+                    }
+                    !reading.is_too_heavy
+                });
+            }
+            Ok((Read { is_wanted: true, position, .. }, _)) => {
+                if self.is_ingest && position.is_none() {
+                    let error = "the message has no records where the codec's `each` points";
+                    return reading.reject(Rejected::valid(error, text.as_bytes()));
+                }
+                reading.decoded.unwanted += usize::from(position.is_none());
+                self.observer.odd(SymptomKind::NoArray, text.as_bytes());
+            }
+            Ok(_) => {
+                reading.decoded.unwanted += 1;
+                self.observer.odd(SymptomKind::Filtered, text.as_bytes());
+            }
+            Err(error) => {
+                reading.is_too_heavy = each.weight() > limit;
+                reading.reject(Rejected::new(error, text.as_bytes()));
+            }
+        }
+    }
+
+    /// `is_wanted` is false if `where` leaves out the record's whole message.
+    fn record<'t>(&mut self, text: &'t str, around: Option<&Rows>, is_wanted: bool, reading: &mut Reading<'_, 't>) {
+        let Record { mark, content } = self.rows.read(text, around, &mut reading.batch.rows, reading.max_weight);
+        if reading.batch.rows.weight() > reading.max_weight {
+            reading.is_too_heavy = true;
+            return;
+        }
+        if !is_wanted || matches!(content, Content::Unwanted) {
+            self.repeats.iter_mut().zip(&mark).for_each(|(repeats, mark)| repeats.pass(mark));
+            self.observer.odd(SymptomKind::Filtered, text.as_bytes());
+            reading.decoded.unwanted += 1;
+            reading.batch.rows.pop();
+        } else {
+            self.wanted(text, mark.as_ref(), content, reading);
+        }
+        if mark.is_some() {
+            reading.last_mark = mark;
+        }
+    }
+
+    fn wanted(&mut self, text: &str, mark: Option<&Mark<'_>>, content: Content, reading: &mut Reading<'_, '_>) {
+        let mut novelty = Novelty::Rising;
+        if let (Some(repeats), Some(mark)) = (&mut self.repeats, mark) {
+            novelty = repeats.judge(mark, text.as_bytes());
+            reading.decoded.behind += usize::from(repeats.is_going_back());
+        }
+        let error = match (novelty, content) {
+            (Novelty::Repeat, content) => {
+                if matches!(content, Content::Row) {
+                    self.observer.good_record();
+                }
+                reading.decoded.repeated += 1;
+                return reading.batch.rows.pop();
+            }
+            (_, Content::Unfit(error)) => error,
+            (Novelty::Unknown, _) if !self.takes_repeats => format!(
+                "position {} is not above the positions before it, and it is not known whether this record is stored \
+                 already",
+                mark.map_or("", |mark| &mark.text[..mark.text.floor_char_boundary(80)])
+            ),
+            (_, content) => {
+                match (mark, content) {
+                    (None, _) if self.rows.has_positions() => {
+                        self.observer.odd(SymptomKind::NoPosition, text.as_bytes())
+                    }
+                    (_, Content::NullRow) => self.observer.odd(SymptomKind::NullRow, text.as_bytes()),
+                    _ => self.observer.good_record(),
+                }
+                self.rows.look_for_values(&reading.batch.rows);
+                reading.decoded.rows += 1;
+                reading.decoded.late += usize::from(novelty != Novelty::Rising);
+                return;
+            }
+        };
+        reading.batch.rows.pop();
+        reading.reject(Rejected::valid(error, text.as_bytes()));
+    }
+}
+
+impl Reading<'_, '_> {
+    fn reject(&mut self, rejected: Rejected) {
+        self.max_weight = self.max_weight.saturating_sub(rejected.weight());
+        self.is_too_heavy |= self.batch.rows.weight() > self.max_weight;
+        self.batch.rejected.push(rejected);
+        self.decoded.rejected += 1;
+    }
+}

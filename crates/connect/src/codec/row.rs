@@ -1,0 +1,193 @@
+//! From one record to its row.
+
+use tenure_core::flow::spec::{Codec, Ndjson, Sink, Spec, Values, around};
+
+use super::{
+    Mark,
+    date_columns::DateColumns,
+    ndjson::{self, Fields, Places, Wants},
+};
+use crate::record::{Cell, Row, Rows};
+
+/// After so many rows without a value for a column, its pointer is probably wrong.
+const EMPTY_COLUMN_ROWS: u32 = 1_000;
+
+/// Fills in the rows of one flow.
+#[derive(Debug)]
+pub(super) struct RowReader {
+    /// None for plain text.
+    json: Option<Json>,
+    /// The place of each column in a record; the empty one is the whole record. None for a parameter.
+    pub(super) columns: Box<[Option<Box<str>>]>,
+    /// The columns that hold a parameter, with its value.
+    params: Box<[(usize, Box<str>)]>,
+    /// Of the first 64 columns those that were empty in every row so far, a bit each; and in how many rows.
+    empty: u64,
+    rows: u32,
+}
+
+#[derive(Debug)]
+struct Json {
+    places: Places,
+    /// The pointer to the position, if the flow has one.
+    position: Option<Box<str>>,
+    has_sessions: bool,
+    conditions: Box<[Values]>,
+    dates: DateColumns,
+    /// Some column takes a field of the record.
+    has_field_columns: bool,
+    /// Some column takes the whole record, or the whole message.
+    has_record_column: bool,
+}
+
+/// What a record turned out to be.
+pub(super) struct Record<'t> {
+    pub(super) mark: Option<Mark<'t>>,
+    pub(super) content: Content,
+}
+
+pub(super) enum Content {
+    Row,
+    /// A row with no value in any column that takes a field.
+    NullRow,
+    /// `where` leaves it out.
+    Unwanted,
+    /// No row can be made of it, for this reason.
+    Unfit(String),
+}
+
+impl RowReader {
+    pub(super) fn new(spec: &Spec) -> RowReader {
+        let columns = columns(&spec.sink);
+        let json = match &spec.codec {
+            Codec::Lines(_) => None,
+            Codec::Ndjson(codec) => Some(Json::new(&columns, codec, &spec.sink)),
+        };
+        let empty = u64::MAX.checked_shr(64_u32.saturating_sub(columns.len() as u32)).unwrap_or(0);
+        RowReader { json, columns, params: params(spec), empty, rows: 0 }
+    }
+
+    pub(super) fn is_json(&self) -> bool {
+        self.json.is_some()
+    }
+
+    pub(super) fn has_positions(&self) -> bool {
+        self.json.as_ref().is_some_and(|json| json.position.is_some())
+    }
+
+    /// Appends a row, whatever the record turns out to be. `around` is what the row takes from the record's message.
+    pub(super) fn read<'t>(
+        &mut self,
+        text: &'t str,
+        around: Option<&Rows>,
+        rows: &mut Rows,
+        max_weight: usize,
+    ) -> Record<'t> {
+        rows.add(self.columns.len());
+        if let Some(around) = around {
+            let shared = around.iter().flat_map(Row::iter).enumerate().filter(|(_, cell)| *cell != Cell::Null);
+            shared.for_each(|(column, cell)| rows.set(column, cell));
+        }
+        for (column, value) in &self.params {
+            if rows.weight() <= max_weight {
+                rows.set(*column, Cell::Text(value));
+            }
+        }
+        let Some(json) = &mut self.json else {
+            for (column, pointer) in self.columns.iter().enumerate() {
+                if pointer.as_deref() == Some("") && rows.weight() <= max_weight {
+                    rows.set(column, Cell::Text(text));
+                }
+            }
+            return Record { mark: None, content: Content::Row };
+        };
+        json.read(text, rows, max_weight).unwrap_or_else(|error| Record { mark: None, content: Content::Unfit(error) })
+    }
+
+    /// Looks at the last row. Costs nothing once every column has had a value.
+    pub(super) fn look_for_values(&mut self, rows: &Rows) {
+        if self.empty != 0 {
+            let cells = rows.row(rows.len() - 1).iter().take(64).enumerate();
+            cells.filter(|(_, cell)| *cell != Cell::Null).for_each(|(column, _)| self.empty &= !(1 << column));
+            self.rows = self.rows.saturating_add(1);
+        }
+    }
+
+    /// The first column that has been empty for so long that its place may be wrong.
+    pub(super) fn empty_column(&self) -> Option<usize> {
+        (self.empty != 0 && self.rows >= EMPTY_COLUMN_ROWS).then(|| self.empty.trailing_zeros() as usize)
+    }
+}
+
+impl Json {
+    fn new(columns: &[Option<Box<str>>], codec: &Ndjson, sink: &Sink) -> Json {
+        let mut places = Places::default();
+        let own = columns.iter().enumerate().filter_map(|(column, place)| Some((column, place.as_ref()?)));
+        let own = own.filter(|(_, place)| around(place).is_none());
+        own.for_each(|(column, pointer)| places.add_column(pointer, column));
+        let position = codec.position.as_ref().map(|position| position.pointer());
+        if let Some(pointer) = position {
+            places.add(pointer, Wants::Position);
+        }
+        let session = codec.position.as_ref().and_then(|position| position.session());
+        if let Some(pointer) = session {
+            places.add(pointer, Wants::Session);
+        }
+        let only = codec.only.iter().filter(|(place, _)| around(place).is_none());
+        for (at, (pointer, _)) in only.clone().enumerate() {
+            places.add(pointer, Wants::Condition(at));
+        }
+        Json {
+            places,
+            position: position.map(Box::from),
+            has_sessions: session.is_some(),
+            conditions: only.map(|(_, values)| values.clone()).collect(),
+            dates: DateColumns::of(sink),
+            has_field_columns: columns.iter().flatten().any(|place| place.starts_with('/')),
+            has_record_column: columns.iter().flatten().any(|place| matches!(&**place, "" | "^")),
+        }
+    }
+
+    fn read<'t>(&mut self, text: &'t str, rows: &mut Rows, max_weight: usize) -> Result<Record<'t>, String> {
+        let read = self.places.read(text, &self.conditions, rows, max_weight)?;
+        let pointer = self.position.as_deref().unwrap_or_default();
+        let mark = match read.position {
+            Some(raw) if self.has_sessions => ndjson::mark_within(read.session, raw, pointer),
+            Some(raw) => ndjson::mark(raw, pointer),
+            None => Ok(None),
+        };
+        if !read.is_wanted {
+            return Ok(Record { mark: mark.unwrap_or_default(), content: Content::Unwanted });
+        }
+        let mark = mark?;
+        let content = match read.fields {
+            _ if !self.has_field_columns => Content::Row,
+            Fields::Present => Content::Row,
+            Fields::Null => Content::NullRow,
+            Fields::Missing if text.starts_with('[') => Content::Unfit(
+                "the record is an array and has none of the columns' fields; if its elements are the records, give \
+                 the codec `each: \"\"`"
+                    .to_owned(),
+            ),
+            // The whole record is stored. But without its position it is no record of this feed, and is probably an error.
+            Fields::Missing if self.has_record_column && (mark.is_some() || self.position.is_none()) => {
+                Content::NullRow
+            }
+            Fields::Missing => Content::Unfit("the record has none of the columns' fields".to_owned()),
+        };
+        Ok(Record { mark, content: self.dates.rewrite(rows).map_or_else(Content::Unfit, |()| content) })
+    }
+}
+
+/// Without columns (and for `stdout`) there is one: the whole record.
+fn columns(sink: &Sink) -> Box<[Option<Box<str>>]> {
+    match sink.table().filter(|table| !table.columns.is_empty()) {
+        Some(table) => table.columns.values().map(|column| column.pointer().map(Box::from)).collect(),
+        None => [Some("".into())].into(),
+    }
+}
+
+fn params(spec: &Spec) -> Box<[(usize, Box<str>)]> {
+    let columns = spec.sink.table().into_iter().flat_map(|table| table.columns.values().enumerate());
+    columns.filter_map(|(at, column)| Some((at, spec.params.get(column.param()?)?.plain()?.into()))).collect()
+}

@@ -1,0 +1,98 @@
+//! What follows when a source has ended: the next request, or the end of the attempt.
+
+use std::sync::{Arc, atomic::Ordering};
+
+use tenure_core::flow::{
+    Exit, Reason,
+    promise::is_told_position,
+    reason::Code,
+    spec::Sink,
+    supervisor::{made_progress, next_request},
+};
+
+use super::{Body, Parts, Start, carry_over::CarryOver, unless_stopped};
+use crate::sink::Claimed;
+
+impl Body {
+    /// None if the flow goes on.
+    pub(super) async fn finish(&mut self, exit: Exit) -> Option<Exit> {
+        let exit = self.ask_again(exit).await.err()?;
+        self.leave_for_next_attempt();
+        if let Some(rest) = self.parts.sink.finish() {
+            (self.source, self.closing, self.writing) = (None, None, None);
+            rest.await;
+        }
+        Some(exit)
+    }
+
+    /// The exit with what the upstream sent last, and with what the sink has missed.
+    pub(super) fn explained(&self, exit: Exit) -> Exit {
+        let Parts { spec, gauge, .. } = &self.parts;
+        let rejected = gauge.rejected.load(Ordering::Relaxed);
+        match (exit, self.intake.decoder.last_message()) {
+            (Exit::Failed(Reason { code, detail }), Some(message)) => {
+                let message = self.intake.without_secrets(message);
+                Exit::Failed(Reason::new(code, format!("{detail}; its last message was: {message}")))
+            }
+            (Exit::Finished, _) if rejected > 0 && matches!(spec.sink, Sink::Http(_)) => {
+                let last = gauge.last_rejected().unwrap_or_default();
+                let detail = format!(
+                    "the feed has ended, but {rejected} of its records were not delivered; the last one: {last}"
+                );
+                Exit::Failed(Reason::new(Code::Incomplete, detail))
+            }
+            (exit, _) => exit,
+        }
+    }
+
+    /// Opens the source again if it is only a response that has ended. All of that is settled by now, so the flow runs
+    /// on from there under its claim.
+    async fn ask_again(&mut self, exit: Exit) -> Result<(), Exit> {
+        let Some(requests) = &mut self.requests else { return Err(exit) };
+        let Parts { spec, opener, world, stop, gauge, .. } = &self.parts;
+        let position = gauge.position();
+        let went_on = position != requests.current.position;
+        if went_on && is_told_position(spec) {
+            requests.next.etag = None;
+        }
+        let has_ended = matches!(&exit, Exit::Failed(reason) if reason.code == Code::SourceClosed);
+        if !(std::mem::take(&mut requests.is_complete) && has_ended) {
+            return Err(exit);
+        }
+        let pause =
+            next_request(spec, requests.next.retry, went_on, world.now().since(requests.current.at)).ok_or(exit)?;
+        if !self.intake.decoder.is_behind() {
+            gauge.repeating.is_over();
+        }
+        unless_stopped(stop, world.sleep(pause)).await?;
+        self.parts.must_hold()?;
+        let open = opener.open_if_changed(spec, position.as_ref(), requests.next.etag.as_deref());
+        requests.current = Start { at: world.now(), position };
+        let source = unless_stopped(stop, open).await?.map_err(Exit::Failed)?;
+        self.intake.start(&*source);
+        (self.source, self.heard) = (Some(source), world.now());
+        Ok(())
+    }
+
+    fn leave_for_next_attempt(&mut self) {
+        let Parts { spec, grant, world, gauge, memory, .. } = &self.parts;
+        let (position, ended) = (gauge.position(), world.now());
+        let has_moved = position != self.started.position && position.as_ref().is_some_and(|it| !it.0.is_empty());
+        let progress =
+            made_progress(spec, has_moved, gauge.settled.load(Ordering::Relaxed), ended.since(self.started.at));
+        gauge.made_progress.store(progress, Ordering::Relaxed);
+
+        let repeats = self.intake.decoder.take_repeats();
+        if repeats.is_some() || self.requests.is_some() {
+            let is_all_stored = !self.intake.has_forgotten && self.intake.is_empty() && self.writing.is_none();
+            memory.carry_overs().leave(CarryOver {
+                spec: Arc::clone(spec),
+                origin: grant.origin,
+                ended,
+                stored: is_all_stored.then_some(Claimed { seq: self.seq, position }),
+                request: self.requests.take().map(|requests| requests.next).unwrap_or_default(),
+                repeats,
+            });
+        }
+    }
+}

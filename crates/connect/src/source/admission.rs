@@ -1,0 +1,57 @@
+//! Whether a flow can keep all of a POSTed body. This is decided before any of the body is taken.
+
+use tenure_core::flow::Spec;
+
+use crate::{codec::Decoder, record::Batch, sink::ASIDE_KEPT};
+
+/// A body of up to this size is kept in full even if all of it is rejected.
+const SMALL_BYTES: usize = 16 * 1024;
+
+/// Why a body is refused.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum BodyRefusal {
+    /// A record or the body is too large to be kept in full.
+    TooLarge(String),
+    /// It has records that cannot be read, and that the sink cannot keep.
+    Unreadable(String),
+}
+
+/// False if [`admit`] would accept the body for certain.
+pub(super) fn is_needed(spec: &Spec, body: &[u8]) -> bool {
+    !body.is_empty() && (body.len() > SMALL_BYTES || spec.sink.database().is_none())
+}
+
+/// Decodes the body as the flow would, and throws the rows away.
+pub(super) fn admit(spec: &Spec, body: &[u8]) -> Result<(), BodyRefusal> {
+    let (mut decoder, mut batch, mut rejected) = (Decoder::new(spec, None), Batch::default(), 0);
+    let mut check = |batch: &mut Batch, line: usize| {
+        let all = std::mem::take(batch).rejected;
+        rejected += all.len();
+        if let Some(cut) = all.iter().find(|it| !it.is_complete()) {
+            let why = cut.error.split("; only the first").next().unwrap_or_default();
+            let fix = "send smaller records, or give the codec `each` or a higher `max_line`";
+            return Err(BodyRefusal::TooLarge(format!("record {line}: {why}; {fix}")));
+        }
+        match all.first() {
+            Some(first) if spec.sink.database().is_none() => {
+                Err(BodyRefusal::Unreadable(format!("record {line}: {}", first.error)))
+            }
+            Some(first) if rejected > ASIDE_KEPT / 2 => Err(BodyRefusal::Unreadable(format!(
+                "more than {} records would be rejected: {}",
+                ASIDE_KEPT / 2,
+                first.error
+            ))),
+            _ => Ok(()),
+        }
+    };
+    if decoder.message(body, &mut batch).is_some() {
+        return check(&mut batch, 1);
+    }
+    let (mut rest, mut line) = (body, 1);
+    while decoder.next(&mut rest, &mut batch).is_some() {
+        check(&mut batch, line)?;
+        line += 1;
+    }
+    decoder.end_record(&mut batch);
+    check(&mut batch, line)
+}

@@ -1,0 +1,199 @@
+//! Shortens oversized WebSocket messages before the protocol library sees them.
+//!
+//! The library can only fail the connection at such a message. The feed would then send it again after each reconnect,
+//! and the flow would never get past it.
+
+use std::{
+    collections::VecDeque,
+    io::{self, Cursor},
+    pin::Pin,
+    task::{Context, Poll, ready},
+};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio_tungstenite::tungstenite::protocol::frame::{
+    FrameHeader,
+    coding::{Data, OpCode},
+};
+
+use crate::record::REJECTED_KEEP;
+
+/// The longest header of a frame.
+const MAX_HEADER: usize = 14;
+
+/// A stream of frames in which no message is longer than a limit.
+pub(super) struct FrameLimit<S> {
+    stream: S,
+    filter: Filter,
+    /// Filtered bytes that have not been read yet.
+    ready: VecDeque<u8>,
+}
+
+#[derive(Default)]
+struct Filter {
+    limit: u64,
+    /// The start of a header.
+    header: Vec<u8>,
+    /// How many bytes of the current frame are still to be passed on, and then to be dropped.
+    passing: u64,
+    dropping: u64,
+    /// The length of the current message so far.
+    length: u64,
+    /// How many messages have ended here, and how many the library has delivered.
+    ended: u64,
+    delivered: u64,
+    /// The number and the real length of each shortened message that is not delivered yet.
+    shortened: VecDeque<(u64, u64)>,
+}
+
+impl<S> FrameLimit<S> {
+    /// `already_read` is what arrived together with the handshake.
+    pub(super) fn new(stream: S, already_read: &[u8], limit: usize) -> io::Result<FrameLimit<S>> {
+        let (mut filter, mut ready) = (Filter { limit: limit as u64, ..Filter::default() }, VecDeque::new());
+        filter.run(already_read, &mut ready)?;
+        Ok(FrameLimit { stream, filter, ready })
+    }
+
+    /// To be called once for each message of data. Returns its real length if it was shortened.
+    pub(super) fn delivered(&mut self) -> Option<u64> {
+        let Filter { delivered, shortened, .. } = &mut self.filter;
+        *delivered += 1;
+        shortened.pop_front_if(|(number, _)| number == delivered).map(|(_, length)| length)
+    }
+}
+
+impl Filter {
+    fn run(&mut self, mut input: &[u8], out: &mut VecDeque<u8>) -> io::Result<()> {
+        while !input.is_empty() {
+            let used = if self.passing > 0 {
+                let used = take_up_to(&mut self.passing, input.len());
+                out.extend(&input[..used]);
+                used
+            } else if self.dropping > 0 {
+                take_up_to(&mut self.dropping, input.len())
+            } else {
+                self.header(input, out)?
+            };
+            input = &input[used..];
+        }
+        Ok(())
+    }
+
+    /// Reads a header, or its start. Returns how many bytes of the input that took.
+    fn header(&mut self, input: &[u8], out: &mut VecDeque<u8>) -> io::Result<usize> {
+        let before = self.header.len();
+        self.header.extend(&input[..input.len().min(MAX_HEADER - before)]);
+        let mut cursor = Cursor::new(&self.header);
+        let Some((mut header, length)) = FrameHeader::parse(&mut cursor).map_err(io::Error::other)? else {
+            return Ok(self.header.len() - before);
+        };
+        let used = cursor.position() as usize - before;
+        self.header.clear();
+        self.passing = length;
+        if let OpCode::Data(kind) = header.opcode {
+            // Text that is cut, or is not UTF-8, would fail the connection. The codec rejects only that record.
+            header.opcode = OpCode::Data(if kind == Data::Text { Data::Binary } else { kind });
+            let before = std::mem::take(&mut self.length);
+            let total = before.saturating_add(length);
+            if total > self.limit {
+                self.passing = self.limit.min(REJECTED_KEEP as u64).saturating_sub(before);
+                self.dropping = length - self.passing;
+            }
+            if header.is_final {
+                self.ended += 1;
+                self.shortened.extend((total > self.limit).then_some((self.ended, total)));
+            } else {
+                self.length = total;
+            }
+        }
+        header.format(self.passing, out).map_err(io::Error::other)?;
+        Ok(used)
+    }
+}
+
+fn take_up_to(left: &mut u64, available: usize) -> usize {
+    let taken = (*left).min(available as u64);
+    *left -= taken;
+    taken as usize
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for FrameLimit<S> {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let FrameLimit { stream, filter, ready } = self.get_mut();
+        let start = buf.filled().len();
+        while ready.is_empty() {
+            ready!(Pin::new(&mut *stream).poll_read(cx, buf))?;
+            let read = &buf.filled()[start..];
+            if read.len() as u64 <= filter.passing {
+                // Nothing but payload, or the end of the stream.
+                filter.passing -= read.len() as u64;
+                return Poll::Ready(Ok(()));
+            }
+            filter.run(read, ready)?;
+            buf.set_filled(start);
+        }
+        let length = ready.len().min(buf.remaining());
+        buf.put_slice(&ready.make_contiguous()[..length]);
+        ready.drain(..length);
+        if ready.is_empty() {
+            // Feeds are many and mostly idle.
+            *ready = VecDeque::new();
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for FrameLimit<S> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(cx, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::{FutureExt, StreamExt};
+    use proptest::{collection::vec, prelude::*};
+    use tokio_tungstenite::{
+        WebSocketStream,
+        tungstenite::protocol::{Role, frame::Frame},
+    };
+
+    use super::*;
+
+    const LIMIT: usize = 200;
+
+    proptest! {
+        #[test]
+        fn only_oversized_messages_are_shortened_however_they_are_fragmented_and_read(
+            messages in vec(vec(0..300_usize, 1..4), 1..6),
+            piece in 1..40_usize,
+        ) {
+            let mut wire = Vec::new();
+            for (number, fragments) in messages.iter().enumerate() {
+                for (at, length) in fragments.iter().enumerate() {
+                    let kind = OpCode::Data(if at == 0 { Data::Text } else { Data::Continue });
+                    Frame::message(vec![0xf0 + number as u8; *length], kind, at + 1 == fragments.len()).format(&mut wire).unwrap();
+                    Frame::pong(&b"between"[..]).format(&mut wire).unwrap();
+                }
+            }
+            let mut limited = FrameLimit::new(tokio::io::empty(), &[], LIMIT).unwrap();
+            wire.chunks(piece).for_each(|bytes| limited.filter.run(bytes, &mut limited.ready).unwrap());
+            let mut socket = WebSocketStream::from_raw_socket(limited, Role::Client, None).now_or_never().unwrap();
+            for (number, fragments) in messages.iter().enumerate() {
+                let mut received = std::iter::from_fn(|| socket.next().now_or_never()?).map(Result::unwrap);
+                let data = received.find(|message| message.is_binary()).unwrap().into_data();
+                let length: usize = fragments.iter().sum();
+                prop_assert_eq!(&data[..], &vec![0xf0 + number as u8; length.min(LIMIT)][..]);
+                prop_assert_eq!(socket.get_mut().delivered(), (length > LIMIT).then_some(length as u64));
+            }
+        }
+    }
+}

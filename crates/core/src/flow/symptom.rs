@@ -1,0 +1,89 @@
+//! Signs that a flow receives messages and stores nothing useful of them.
+
+use std::time::Duration;
+
+use super::{Reason, reason::Code, vitals::TOLD_AFTER};
+
+/// After this many such messages a flow shows its notice at once, if it has had no good record.
+const MANY: u64 = 100;
+/// A flow that has had good records needs this many bad ones in a row. Feeds mix in a few status messages.
+const SEVERAL: u64 = 10;
+
+/// What is wrong with a message.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum SymptomKind {
+    /// It was stored, but it has no position.
+    NoPosition,
+    /// It was stored, but every field that a column takes was `null` or missing.
+    NullRow,
+    /// It has no array where `each` points.
+    NoArray,
+    /// `where` filtered it out.
+    Filtered,
+}
+
+/// The messages since the last good record.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Symptom {
+    /// What is wrong with them.
+    pub kind: SymptomKind,
+    /// How many there were.
+    pub count: u64,
+    /// The start of a recent one.
+    pub sample: String,
+    /// Whether the flow had a good record before them.
+    pub follows_good_records: bool,
+}
+
+impl Symptom {
+    /// The notice for a symptom that has `lasted` so long, if it is due. A polled API answers each request with data or
+    /// with an error, whereas a stream may send only heartbeats for hours.
+    pub fn notice(&self, lasted: Duration, is_polled: bool) -> Option<Reason> {
+        let Symptom { kind, count, sample, follows_good_records } = self;
+        let (is_long, is_many) = (lasted >= TOLD_AFTER, *count >= MANY);
+        let is_due = match (kind, follows_good_records) {
+            (SymptomKind::Filtered, false) => is_many || is_long && is_polled,
+            (SymptomKind::Filtered, true) => false,
+            (_, false) => is_many || is_long,
+            (SymptomKind::NoArray, true) => is_long && is_polled,
+            (SymptomKind::NoPosition | SymptomKind::NullRow, true) => is_long && *count >= SEVERAL,
+        };
+        let what = match kind {
+            SymptomKind::NoPosition => {
+                "records have no value at the codec's `position`, so they are not stored exactly once: a reconnect can \
+                 store them again"
+            }
+            SymptomKind::NullRow => "records have no value for any column; check the columns' pointers",
+            SymptomKind::NoArray => "messages have no array at the codec's `each`, so nothing is stored",
+            SymptomKind::Filtered => "`where` has left out every record so far; check its pointers and values",
+        };
+        is_due.then(|| Reason::new(Code::Notice, format!("{what}; the upstream sent: {sample}")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{SymptomKind::*, *};
+
+    fn is_due(kind: SymptomKind, count: u64, follows_good_records: bool, seconds: u64, is_polled: bool) -> bool {
+        let symptom = Symptom { kind, count, sample: "token_revoked".to_owned(), follows_good_records };
+        let notice = symptom.notice(Duration::from_secs(seconds), is_polled);
+        notice.inspect(|notice| assert!(notice.detail.ends_with("token_revoked"))).is_some()
+    }
+
+    #[test]
+    fn a_flow_without_a_good_record_quotes_its_upstream_after_ten_seconds_or_many_messages() {
+        for kind in [NoPosition, NullRow, NoArray] {
+            assert!(!is_due(kind, 3, false, 9, false), "a greeting");
+            assert!(is_due(kind, 1, false, 10, false) && is_due(kind, 100, false, 0, false));
+        }
+        assert!(is_due(Filtered, 100, false, 0, false) && is_due(Filtered, 2, false, 10, true));
+    }
+
+    #[test]
+    fn heartbeats_of_a_stream_are_no_symptom_and_errors_of_a_polled_api_are() {
+        assert!(!is_due(NoArray, 500, true, 500, false) && !is_due(Filtered, 500, true, 500, false));
+        assert!(is_due(NoArray, 1, true, 10, true));
+        assert!(!is_due(NoPosition, 9, true, 500, false) && is_due(NoPosition, 10, true, 10, false));
+    }
+}
