@@ -50,8 +50,7 @@ impl Symptom {
         };
         let what = match kind {
             SymptomKind::NoPosition => {
-                "records have no value at the codec's `position`, so they are not stored exactly once: a reconnect can \
-                 store them again"
+                "records have no value at the codec's `position`, so each reconnect can store them again"
             }
             SymptomKind::NullRow => "records have no value for any column; check the columns' pointers",
             SymptomKind::NoArray => "messages have no array at the codec's `each`, so nothing is stored",

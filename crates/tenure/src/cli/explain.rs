@@ -1,5 +1,7 @@
-//! `tenure explain`: what is promised for a flow, and why. Needs no cluster: the promises follow
-//! from the document.
+//! `tenure explain`: what is promised for a flow, and why. The promises follow from the document,
+//! so no cluster is needed. If one answers and runs the flow, what it reports can withdraw a promise.
+
+mod doubts;
 
 use clap::Args;
 use serde::Serialize;
@@ -14,7 +16,7 @@ use tenure_core::{
     session::Timing,
 };
 
-use super::{failure::Failure, format::Format, show};
+use super::{Ask, failure::Failure, format::Format, show};
 use crate::documents::Gathered;
 
 /// How long a line of explanation may be.
@@ -43,7 +45,8 @@ struct Explained {
 }
 
 impl Explain {
-    pub(super) fn run(&self, format: Format) -> Result<(), Failure> {
+    pub(super) fn run(&self, ask: &Ask) -> Result<(), Failure> {
+        let format = ask.output;
         if self.reasons {
             return reasons(format);
         }
@@ -54,7 +57,13 @@ impl Explain {
         if all.found.is_empty() {
             return Err(Failure::no_document(&self.files));
         }
-        let explained: Vec<Explained> = all.found.iter().map(|found| explain(&found.spec)).collect();
+        let mut explained: Vec<Explained> = all.found.iter().map(|found| explain(&found.spec)).collect();
+        for (at, reported) in doubts::of_cluster(ask, &all.found) {
+            explained[at].withdraw(&format!("the running flow reports: {reported}"));
+            if explained[at].promise.replay == Replay::Resumes {
+                explained[at].promise.replay = Replay::Depends;
+            }
+        }
         match format {
             Format::Table => explained.iter().try_for_each(|one| show::line(one.text() + "\n")),
             Format::Json | Format::Ndjson => show::list(format, &explained, &explained),
@@ -82,17 +91,24 @@ fn explain(spec: &Spec) -> Explained {
         ("doubt", doubt(strict, spec, promise)),
         ("gaps", gaps(strict)),
     ];
-    Explained {
+    let mut explained = Explained {
         id: spec.id.to_string(),
         path: path(spec),
         promise,
         on_lease_loss: strict,
         because,
         notes: notes(spec, promise),
-    }
+    };
+    doubts::of_document(spec).into_iter().for_each(|doubt| explained.withdraw(&doubt));
+    explained
 }
 
 impl Explained {
+    /// Replaces the promise about the data.
+    fn withdraw(&mut self, because: &str) {
+        self.because[0].1 = format!("no guarantee can be confirmed\nbecause {because}");
+    }
+
     fn text(&self) -> String {
         let mut lines = vec![format!("{}: {}", self.id, self.path)];
         let notes = self.notes.iter().map(|note| ("note", note.clone()));
@@ -166,7 +182,7 @@ fn replay_because(spec: &Spec, promise: Promise) -> String {
             }
         ),
         (Some(at), _) => format!(
-            "each record carries its position at {at:?}, and the {} sink stores it in the data's own transaction",
+            "each record carries its position at {at:?}, and the {} sink stores it in the data's own transaction; a record that has nothing there can be stored twice",
             spec.sink.kind()
         ),
         (None, _) => "the codec names no position; give `codec: { ndjson: { position: POINTER } }` if the feed has one"
@@ -253,7 +269,7 @@ fn notes(spec: &Spec, promise: Promise) -> Vec<String> {
             "a holder frozen inside a transaction is ended by the next one's claim within two seconds if all nodes use one user, else by the server after a minute",
             "a record whose `_id` or unique key is there already is set aside, and updates nothing; a hundred in a row stop the flow",
         ].map(str::to_owned)),
-        Sink::Http(_) => notes.push("records that the codec cannot read are counted, and neither sent nor kept".to_owned()),
+        Sink::Http(_) => notes.push("records that the codec cannot read are not sent, and are kept in `rejected/` in the data directory of the node".to_owned()),
         Sink::Stdout(_) => notes.push("the records go to the standard output of whichever node has the flow".to_owned()),
     }
     if spec.resumes_by_event_id() {

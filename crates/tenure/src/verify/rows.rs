@@ -69,6 +69,7 @@ impl<'a> CheckedRows<'a> {
     pub fn judge(&self) -> Vec<Finding> {
         let mut findings: Vec<Finding> =
             self.tallies.iter().flat_map(|(group, tally)| self.judge_group(group.as_deref(), tally)).collect();
+        findings.extend(self.without_position());
         findings.extend(self.lost().into_iter().chain(self.not_compared()).chain(self.shared()));
         findings
     }
@@ -179,7 +180,7 @@ fn repetitions(place: &str, fence: Option<&Fence>, tally: &Tally, excuse: Option
     let what = format!("{} too many, the first at {first}", count(tally.repeated, "row"));
     let again = fence.is_some_and(|fence| fence.origin > 0);
     let again = again.then_some("the flow began anew (docs/verify.md says when), which may store records again");
-    let remedy = "the feed sent a record twice, a writer went past the fence, or somebody else writes here";
+    let remedy = "the feed sent a record twice or gave two records one number, a writer went past the fence, or somebody else writes here";
     Some(Finding::violation("duplicate", place, what, remedy).unless(again.or(excuse)))
 }
 

@@ -7,7 +7,7 @@ use tenure_connect::sink::about;
 use tenure_core::flow::{
     Spec,
     promise::{Replay, promise},
-    spec::{Column, Database, PositionOrder, Sink, Text},
+    spec::{Codec, Column, Database, PositionOrder, Sink, Text},
 };
 
 /// One sink to check.
@@ -62,6 +62,10 @@ pub struct DocumentedFlow {
     pub rises: bool,
     /// The feed is told where to go on, so nothing is missing.
     pub resumes: bool,
+    /// Its codec names a position.
+    pub has_position: bool,
+    /// Its position also moves without a row: for filtered records, and for the ids of events without data.
+    pub skips: bool,
 }
 
 /// What the person who checks says about rows.
@@ -140,6 +144,8 @@ impl DocumentedFlow {
             about: about(spec).into(),
             rises: spec.codec.position().is_some_and(|position| position.order() == PositionOrder::Increasing),
             resumes: promise(spec).replay == Replay::Resumes,
+            has_position: spec.codec.position().is_some(),
+            skips: matches!(&spec.codec, Codec::Ndjson(codec) if !codec.only.is_empty()) || spec.resumes_by_event_id(),
         }
     }
 }
@@ -212,7 +218,19 @@ pub(super) mod tests {
         assert!(!sequence.gapless);
         let (id, params, position) = ("a".into(), vec!["name-of-a".into()], Some("n".into()));
         let about = "t /seq".into();
-        assert_eq!(table.flows[0], DocumentedFlow { id, params, position, about, rises: true, resumes: false });
+        assert_eq!(
+            table.flows[0],
+            DocumentedFlow {
+                id,
+                params,
+                position,
+                about,
+                rises: true,
+                resumes: false,
+                has_position: true,
+                skips: false
+            }
+        );
         let opaque = &targets[1].tables[0].flows[0];
         assert!(opaque.position.is_some() && !opaque.rises);
         assert_eq!(targets[1].flows().collect::<Vec<_>>(), ["c"]);

@@ -18,7 +18,25 @@ impl<'a> CheckedRows<'a> {
     /// The fence's position of a flow, unless it is still one in another table or by another field.
     fn position(&self, known: &DocumentedFlow) -> Option<&'a str> {
         let means_this = self.about.get(&known.id).is_none_or(|about| *about == known.about);
-        self.fences.get(&known.id)?.position.as_deref().filter(|_| means_this)
+        self.fences.get(&known.id)?.position.as_deref().filter(|it| means_this && !it.is_empty())
+    }
+
+    /// Flows that have stored rows without ever finding the position that their document names.
+    pub(super) fn without_position(&self) -> Vec<Finding> {
+        let finding = |known: &DocumentedFlow| {
+            let fence = self.fences.get(&known.id)?;
+            let means_this = self.about.get(&known.id).is_none_or(|about| *about == known.about);
+            let has_rows =
+                !self.tallies.is_empty() && !self.aside.get(&known.id).is_some_and(|it| it.may_be_all(fence.seq));
+            // A node writes an empty position for such rows. One of release 0.2.0 writes none, as a fresh start does.
+            let is_missing =
+                fence.position.as_deref().map_or(fence.seq > 0 && fence.origin == 0 && has_rows, str::is_empty);
+            let what = "rows were stored without a position, so each reconnect can store them again";
+            let remedy = "check the codec's `position`, and see `tenure flow why`";
+            let finding = Finding::violation("no_position", &self.table.name, what, remedy).of(&known.id);
+            (known.has_position && means_this && is_missing).then_some(finding)
+        };
+        self.table.flows.iter().filter_map(finding).collect()
     }
 
     /// The position as a number that a row of the flow holds; or why it cannot be compared with rows.
@@ -57,7 +75,7 @@ impl<'a> CheckedRows<'a> {
             );
             return Some(Finding::violation("past_the_fence", &place, what, remedy).unless(over.or(opaque)));
         }
-        if last == end {
+        if last == end || known.skips {
             return None;
         }
         let mut tail = Tally::default();
@@ -77,7 +95,9 @@ impl<'a> CheckedRows<'a> {
             return Vec::new();
         }
         let there: BTreeSet<&str> = self.tallies.keys().filter_map(|group| self.flow_of(group.as_deref())).collect();
-        let gone = |known: &&DocumentedFlow| !there.contains(known.id.as_str()) && self.position(known).is_some();
+        let gone = |known: &&DocumentedFlow| {
+            !there.contains(known.id.as_str()) && self.position(known).is_some() && !known.skips
+        };
         self.table.flows.iter().filter(gone).collect()
     }
 
@@ -110,6 +130,9 @@ impl<'a> CheckedRows<'a> {
         for (group, tally) in self.tallies {
             let known = self.flow_of(group.as_deref()).and_then(|flow| self.table.known(flow));
             let why = known.and_then(|known| match self.end(known)? {
+                Ok((_, end)) if known.skips && tally.span.is_some_and(|(_, last)| last < end) => {
+                    Some("the position is beyond the last row, because records without a row move it, too")
+                }
                 Ok(_) if tally.span.is_some() => None,
                 Ok(_) => Some("only whole numbers are compared"),
                 Err(why) => Some(why),
