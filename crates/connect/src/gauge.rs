@@ -137,7 +137,8 @@ impl Gauge {
     pub(crate) fn set_symptom(&self, now: Moment, symptom: Option<Symptom>) {
         let mut quotes = self.quotes();
         let known = &mut quotes.get_or_insert_default().symptom;
-        let continues = |new: &Symptom| known.as_ref().filter(|(old, _)| old.kind == new.kind && old.count <= new.count);
+        let continues =
+            |new: &Symptom| known.as_ref().filter(|(old, _)| old.kind == new.kind && old.count <= new.count);
         let since = symptom.as_ref().and_then(continues).map_or(now, |(_, since)| *since);
         *known = symptom.map(|symptom| (symptom, since));
     }
@@ -159,6 +160,11 @@ impl Gauge {
     pub fn writes_to(&self, sink: &Arc<dyn FlowSink>) {
         // A gauge has one attempt, and that one has one sink.
         let _first = self.sink.set(Arc::clone(sink));
+    }
+
+    /// See [`FlowSink::blocked`].
+    pub fn blocked(&self) -> Option<Reason> {
+        self.sink.get().and_then(|sink| sink.blocked())
     }
 
     /// What the sink has to say of itself; see [`FlowSink::remark`].

@@ -138,6 +138,11 @@ pub trait FlowSink: Send + Sync {
         None
     }
 
+    /// What is known to keep the flow's rows out of the sink right now. Must not block.
+    fn blocked(&self) -> Option<Reason> {
+        None
+    }
+
     /// What a person should know about the sink while the flow runs: why it is slow, or what it cannot
     /// promise. Must not block.
     fn remark(&self) -> Option<Reason> {

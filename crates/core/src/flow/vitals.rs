@@ -32,6 +32,8 @@ pub struct Vitals {
     pub symptom: Option<(Symptom, Duration)>,
     /// The source is an API that is polled.
     pub is_polled: bool,
+    /// What is known to keep its rows out of the sink.
+    pub blocked: Option<Reason>,
     /// What the sink says of itself.
     pub remark: Option<Reason>,
     /// A column that was empty in every record so far.
@@ -41,13 +43,17 @@ pub struct Vitals {
 impl Vitals {
     /// Why nothing is stored, or is stored slowly. The sink comes first: a feed is not read while it waits.
     pub fn trouble(&self) -> Option<Reason> {
+        if self.blocked.is_some() {
+            return self.blocked.clone();
+        }
         let long = |span: Option<Duration>| span.filter(|span| *span >= TOLD_AFTER).map(|span| span.as_secs());
         let because = || self.remark.as_ref().map_or(String::new(), |remark| format!(": {}", remark.detail));
         if let Some(seconds) = long(self.writing) {
             let detail = format!("the sink has worked on one batch for {seconds} s{}", because());
             // A receiver of POSTs is tried again within one write.
-            let failure =
-                self.remark.clone().filter(|remark| matches!(remark.code, Code::SinkUnreachable | Code::SinkRefuses | Code::SecretMissing));
+            let failure = self.remark.clone().filter(|remark| {
+                matches!(remark.code, Code::SinkUnreachable | Code::SinkRefuses | Code::SecretMissing)
+            });
             return failure.or(Some(Reason::new(Code::SinkSlow, detail)));
         }
         if let Some(seconds) = long(self.slow) {

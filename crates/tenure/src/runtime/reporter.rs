@@ -251,7 +251,10 @@ impl Reporter {
         let aside = self.aside.get(flow).filter(|aside| now.since(aside.last) < ASIDE_SHOWN)?;
         let latest = gauge.and_then(Gauge::last_rejected).map_or(String::new(), |it| format!("; the latest: {it}"));
         if matches!(&local.stage, Stage::Running { order, .. } if order.flow.document.sink.table().is_none()) {
-            let detail = format!("{} bad records were not delivered; they are in rejected/{flow}.ndjson in the node's data directory{latest}", aside.count);
+            let detail = format!(
+                "{} bad records were not delivered; they are in rejected/{flow}.ndjson in the node's data directory{latest}",
+                aside.count
+            );
             return Some(Reason::new(Code::BadRecords, detail));
         }
         let kept = match aside.count {
@@ -332,6 +335,7 @@ fn vitals(now: Moment, local: &Local, gauge: Option<&Gauge>) -> Option<Vitals> {
         is_out_of_order: gauge.is_out_of_order.load(Ordering::Relaxed),
         symptom: gauge.symptom(now),
         is_polled: document.source.http.as_ref().is_some_and(|http| !http.events),
+        blocked: gauge.blocked(),
         remark: gauge.remark(),
         empty_column: empty.and_then(|at| columns?.keys().nth(at as usize).cloned()),
     })

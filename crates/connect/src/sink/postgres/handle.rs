@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use futures_util::future::BoxFuture;
 use tenure_core::{
-    flow::Reason,
+    flow::{Reason, reason::Code},
     grant::{Grant, Permit},
 };
 use tokio::sync::oneshot;
@@ -124,6 +124,14 @@ impl FlowSink for PostgresSink {
         if let Some(layout) = self.layout() {
             encoded::prepare(batch, &layout);
         }
+    }
+
+    fn blocked(&self) -> Option<Reason> {
+        let shared = &self.hub.shared;
+        shared.locked.contains(&self.wanted.quoted, shared.world.now()).then(|| {
+            let detail = format!("postgres table {} is locked by another transaction; retrying", self.wanted.name);
+            Reason::new(Code::SinkSlow, detail)
+        })
     }
 
     fn remark(&self) -> Option<Reason> {

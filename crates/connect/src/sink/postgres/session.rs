@@ -156,7 +156,8 @@ impl Session {
         self.begin_with("").await
     }
 
-    async fn begin_with(&self, settings: &str) -> Result<(), tokio_postgres::Error> {
+    /// The same under further settings.
+    pub(super) async fn begin_with(&self, settings: &str) -> Result<(), tokio_postgres::Error> {
         let said = self.client.simple_query(&format!("{} {settings} SELECT pg_backend_pid()", self.begin)).await?;
         let pid = said.iter().rev().find_map(|message| match message {
             SimpleQueryMessage::Row(row) => row.get(0)?.parse().ok(),

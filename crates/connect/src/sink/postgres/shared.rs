@@ -22,6 +22,7 @@ use super::{
     LOOK_MAX, WRITERS,
     address::Address,
     fence,
+    locked::LockedTables,
     session::{Backend, OwnPids, Purpose, Session, spoken, unreachable},
     table::Layouts,
 };
@@ -63,6 +64,7 @@ pub(super) struct Shared {
     application_name: Box<str>,
     pub(super) world: Arc<dyn World>,
     pub(super) layouts: Layouts,
+    pub(super) locked: LockedTables,
     own: Arc<OwnPids>,
     /// Opened when needed.
     aside: tokio::sync::Mutex<Option<Session>>,
@@ -79,6 +81,7 @@ impl Shared {
             application_name: application_name.into(),
             world,
             layouts: Layouts::default(),
+            locked: LockedTables::default(),
             own: Arc::default(),
             aside: tokio::sync::Mutex::new(None),
             told_about_rights: AtomicBool::new(false),
