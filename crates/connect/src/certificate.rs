@@ -23,6 +23,9 @@ use x509_cert::{
     spki::SubjectPublicKeyInfoOwned,
 };
 
+/// rustls has no error for an authority that has expired, or is not valid yet. It never returns this one itself.
+const OUTDATED_AUTHORITY: CertificateError = CertificateError::ApplicationVerificationFailure;
+
 /// What is asked of a certificate.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Check {
@@ -39,9 +42,7 @@ pub(crate) struct Judge {
     check: Check,
     /// What the file of trusted certificates holds: authorities, or the server's own certificate.
     known: Vec<CertificateDer<'static>>,
-    /// Those of them that may issue others.
-    issuers: RootCertStore,
-    /// Chain and name, against these and the system's authorities. The latter vouch for a name only.
+    /// Chain and name, against the system's authorities. They vouch for a name only.
     usual: Option<Arc<WebPkiServerVerifier>>,
     provider: Arc<CryptoProvider>,
     /// What people call that file.
@@ -56,13 +57,18 @@ impl Judge {
         provider: &Arc<CryptoProvider>,
         file: &'static str,
     ) -> Judge {
-        let mut issuers = RootCertStore::empty();
-        issuers.add_parsable_certificates(known.iter().filter(|der| read(der).is_some_and(|c| may_issue(&c))).cloned());
-        let mut all = system;
-        all.extend(issuers.roots.iter().cloned());
         // Fails only if there is no authority at all.
-        let usual = WebPkiServerVerifier::builder_with_provider(all.into(), Arc::clone(provider)).build().ok();
-        Judge { check, known, issuers, usual, provider: Arc::clone(provider), file }
+        let usual = WebPkiServerVerifier::builder_with_provider(system.into(), Arc::clone(provider)).build().ok();
+        Judge { check, known, usual, provider: Arc::clone(provider), file }
+    }
+
+    /// The known certificates that may issue others, and that are `wanted`.
+    fn issuers(&self, wanted: impl Fn(&TbsCertificate) -> bool) -> RootCertStore {
+        let is_issuer =
+            |der: &&CertificateDer<'_>| read(der).is_some_and(|it| may_issue(&it) && wanted(&it.tbs_certificate));
+        let mut issuers = RootCertStore::empty();
+        issuers.add_parsable_certificates(self.known.iter().filter(is_issuer).cloned());
+        issuers
     }
 
     /// By what the file of trusted certificates holds, as libpq does it.
@@ -80,10 +86,14 @@ impl Judge {
                 return Err(CertificateError::UnknownIssuer);
             }
             let algorithms = self.provider.signature_verification_algorithms.all;
-            let chain = ParsedCertificate::try_from(presented).and_then(|parsed| {
-                verify_server_cert_signed_by_trust_anchor(&parsed, &self.issuers, between, now, algorithms)
-            });
-            chain.map_err(of_certificate)?;
+            let parsed = ParsedCertificate::try_from(presented).map_err(of_certificate)?;
+            let chain =
+                |issuers| verify_server_cert_signed_by_trust_anchor(&parsed, &issuers, between, now, algorithms);
+            // rustls ignores the dates of an authority, and libpq does not.
+            if let Err(error) = chain(self.issuers(|issuer| is_current(issuer, now).is_ok())) {
+                let is_outdated = chain(self.issuers(|_| true)).is_ok();
+                return Err(if is_outdated { OUTDATED_AUTHORITY } else { of_certificate(error) });
+            }
         }
         is_current(&certificate, now)?;
         if self.check == Check::IssuerAndName && !is_for(&certificate, host) {
@@ -192,6 +202,9 @@ fn remedy(error: &CertificateError, presented: &CertificateDer<'_>, host: &Serve
     let kind = if host.parse::<IpAddr>().is_ok() { "IP" } else { "DNS" };
     let better = format!("make a version 3 certificate with openssl's -addext subjectAltName={kind}:{host}");
     match error {
+        _ if *error == OUTDATED_AUTHORITY => {
+            format!("the authority in {file} that issued the server's certificate has expired, or is not valid yet")
+        }
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
             "the server's certificate has expired".to_owned()
         }

@@ -3,7 +3,7 @@
 use std::{
     collections::{HashMap, HashSet},
     io,
-    net::{SocketAddr, ToSocketAddrs},
+    net::{Ipv6Addr, SocketAddr, ToSocketAddrs},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
@@ -43,6 +43,8 @@ pub(super) async fn addresses(place: &str) -> io::Result<Vec<SocketAddr>> {
     if let Ok(address) = place.parse() {
         return Ok(vec![address]);
     }
+    let bare = with_interface(place);
+    let place = bare.as_deref().unwrap_or(place);
     let answer = {
         let mut resolver = resolver();
         let resolver = resolver.get_or_insert_default();
@@ -116,6 +118,15 @@ fn by_turns(found: &[SocketAddr]) -> Vec<SocketAddr> {
         first.into_iter().flat_map(|one| [Some(one), second.next()]).flatten().copied().collect();
     all.extend(second);
     all
+}
+
+/// An address such as `[fe80::1%eth0]:9001` as the system's resolver takes it: without brackets, and with the interface
+/// only if the address is link-local.
+fn with_interface(place: &str) -> Option<String> {
+    let (host, port) = place.strip_prefix('[')?.split_once(']')?;
+    let (address, _) = host.split_once('%')?;
+    let is_link_local = address.parse::<Ipv6Addr>().ok()?.is_unicast_link_local();
+    Some(format!("{}{port}", if is_link_local { host } else { address }))
 }
 
 #[cfg(test)]

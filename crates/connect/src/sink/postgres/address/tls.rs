@@ -165,8 +165,10 @@ impl Tls {
             },
         };
         let mut system = RootCertStore::empty();
-        // Certificates of the system that cannot be read are as good as absent.
-        system.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        // As with libpq, a file is the only source of trust. Certificates of the system that cannot be read are skipped.
+        if self.root.is_none() {
+            system.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        }
         Ok(Judge::new(self.check, known, system, provider, FILE))
     }
 }
