@@ -11,7 +11,9 @@
 //! it is handed. The sinks' group committer ([`sink::committer`]) is a pure machine; the shells
 //! beside it only speak SQL.
 
+pub mod access;
 mod attempts;
+pub mod bounded;
 mod certificate;
 pub mod codec;
 pub mod connectors;

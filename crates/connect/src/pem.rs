@@ -9,6 +9,11 @@ use rustls::{
     sign::{CertifiedKey, SingleCertAndKey},
 };
 
+use crate::bounded;
+
+/// The longest PEM file. The bundle of all public authorities has about 250 KiB.
+const MAX_FILE_BYTES: usize = 4 * 1024 * 1024;
+
 /// What the other side is shown that asks for a certificate: two files, each with what people call it.
 ///
 /// # Errors
@@ -21,7 +26,8 @@ pub fn own(
     let unusable = |error: &dyn fmt::Display| {
         format!("{key_name} {key}: {error}; if it is encrypted: openssl pkey -in {key} -out plain.key")
     };
-    let secret = PrivateKeyDer::from_pem_file(key).map_err(|error| unusable(&error))?;
+    let text = bounded::read_file(key, MAX_FILE_BYTES).map_err(|error| format!("{key_name} {key}: {error}"))?;
+    let secret = PrivateKeyDer::from_pem_slice(&text).map_err(|error| unusable(&error))?;
     let secret = provider.key_provider.load_private_key(secret).map_err(|error| unusable(&error))?;
     let own = CertifiedKey::new(certificates(cert_name, certificate)?, secret);
     match own.keys_match() {
@@ -38,7 +44,8 @@ pub fn own(
 /// # Errors
 /// It cannot be read, or there is none.
 pub fn certificates(parameter: &str, file: &str) -> Result<Vec<CertificateDer<'static>>, String> {
-    let read: Result<Vec<_>, _> = CertificateDer::pem_file_iter(file).and_then(Iterator::collect);
+    let text = bounded::read_file(file, MAX_FILE_BYTES).map_err(|error| format!("{parameter} {file}: {error}"))?;
+    let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
     match read {
         Ok(read) if read.is_empty() => Err(format!("{parameter} {file}: it holds no certificate")),
         read => read.map_err(|error| format!("{parameter} {file}: {error}")),

@@ -1,27 +1,87 @@
 //! Secrets are references; here they become values, on the node that needs them.
 
+use std::{
+    fs,
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+    sync::{PoisonError, RwLock},
+};
+
 use tenure_core::flow::{Reason, reason::Code, spec::Secret};
 
-/// The secret's value, without surrounding white space.
+use crate::{bounded, encoding};
+
+/// The longest file of a secret. Tokens and connection strings have a few kilobytes at most.
+pub const MAX_FILE_BYTES: usize = 64 * 1024;
+/// The variable that holds the cluster's secret.
+pub const CLUSTER_VARIABLE: &str = "TENURE_SECRET";
+
+/// The cluster's secret, which no flow or catalog may read. There is one for the process, as there is one environment.
+static CLUSTER: RwLock<ClusterSecret> = RwLock::new(ClusterSecret { values: Vec::new(), file: None });
+
+struct ClusterSecret {
+    /// Every value that it has had, because a former one may still be valid on other nodes.
+    values: Vec<Vec<u8>>,
+    file: Option<PathBuf>,
+}
+
+/// From now on, no variable or file that contains this value can be read. That also covers copies, links and
+/// `/proc/self/environ`.
+pub fn protect(value: &[u8]) {
+    let values = &mut CLUSTER.write().unwrap_or_else(PoisonError::into_inner).values;
+    if !values.iter().any(|known| known == value) {
+        values.push(value.to_vec());
+    }
+}
+
+/// From now on this file cannot be read, even just after a new value was written to it.
+pub fn protect_file(path: &Path) {
+    CLUSTER.write().unwrap_or_else(PoisonError::into_inner).file = Some(path.to_owned());
+}
+
+/// Refuses what was read if it holds the cluster's secret.
+pub(crate) fn check_not_protected(file: Option<&str>, content: &[u8]) -> Result<(), String> {
+    let cluster = CLUSTER.read().unwrap_or_else(PoisonError::into_inner);
+    let identity = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
+    let is_its_file =
+        file.zip(cluster.file.as_deref()).is_some_and(|(read, own)| identity(Path::new(read)) == identity(own));
+    if is_its_file || cluster.values.iter().any(|value| memchr::memmem::find(content, value).is_some()) {
+        return Err(PROTECTED.to_owned());
+    }
+    Ok(())
+}
+
+const PROTECTED: &str = "holds the cluster's secret, which flows and catalogs may not read";
+
+fn read_variable(name: &str) -> Result<String, String> {
+    if name == CLUSTER_VARIABLE {
+        return Err(PROTECTED.to_owned());
+    }
+    let value = std::env::var(name).map_err(|_| "is not set on this node (or is not text)")?;
+    check_not_protected(None, value.as_bytes()).map(|()| value)
+}
+
+fn read_file(path: &str) -> Result<String, String> {
+    let bytes =
+        bounded::read_file(path, MAX_FILE_BYTES).map_err(|error| format!("cannot be read on this node: {error}"))?;
+    let text = encoding::text_of(&bytes).ok_or("is not text; save it as UTF-8")?;
+    check_not_protected(Some(path), text.as_bytes()).map(|()| text.into_owned())
+}
+
+/// The secret's value, without a byte order mark and surrounding white space.
 ///
 /// # Errors
 /// [`Code::SecretMissing`], naming the variable or the file and never a value.
 pub fn resolve(secret: &Secret) -> Result<String, Reason> {
     let missing = |detail: String| Reason::new(Code::SecretMissing, detail);
     let (place, value) = match secret {
-        Secret::Env(name) => {
-            let value = std::env::var(name).map_err(|_| "is not set on this node (or is not text)".to_owned());
-            (format!("the environment variable {name}"), value)
-        }
-        Secret::File(path) => {
-            let value = std::fs::read_to_string(path).map_err(|error| format!("cannot be read on this node: {error}"));
-            (format!("the file {path}"), value)
-        }
+        Secret::Env(name) => (format!("the environment variable {name}"), read_variable(name)),
+        Secret::File(path) => (format!("the file {path}"), read_file(path)),
         Secret::Value(value) => return Ok(value.trim().to_owned()),
         Secret::Sealed(_) => return Err(missing("a sealed secret is opened by nodes of its cluster only".to_owned())),
     };
     let value = value.map_err(|why| missing(format!("{place} {why}")))?;
-    let value = value.trim();
+    let value = value.trim_start_matches('\u{feff}').trim();
     if value.is_empty() {
         return Err(missing(format!("{place} is empty on this node")));
     }
@@ -63,5 +123,33 @@ mod tests {
         assert_eq!(resolve(&secret).unwrap(), "postgres://x");
         std::fs::write(file.path(), " \n").unwrap();
         assert!(resolve(&secret).unwrap_err().detail.ends_with("is empty on this node"));
+    }
+
+    fn in_file(content: &[u8]) -> Result<String, Reason> {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(file.path(), content).unwrap();
+        resolve(&Secret::File(file.path().to_str().unwrap().into()))
+    }
+
+    #[test]
+    fn a_byte_order_mark_is_no_part_of_a_secret() {
+        for saved in [&b"\xef\xbb\xbfkey\r\n"[..], b"\xff\xfek\0e\0y\0\r\0\n\0"] {
+            assert_eq!(in_file(saved).unwrap(), "key");
+        }
+    }
+
+    #[test]
+    fn an_endless_file_is_refused() {
+        let detail = resolve(&Secret::File("/dev/zero".into())).unwrap_err().detail;
+        assert!(detail.ends_with("it is longer than 64 KiB"), "{detail}");
+    }
+
+    #[test]
+    fn the_clusters_secret_cannot_be_read_under_any_name() {
+        protect(b"c1u5ter-5ecret-0123456789abcdef0123456789");
+        let copy = in_file(b"A=1\0TENURE_SECRET=c1u5ter-5ecret-0123456789abcdef0123456789\0");
+        for refused in [copy, resolve(&Secret::Env(CLUSTER_VARIABLE.into()))] {
+            assert!(refused.unwrap_err().detail.ends_with(PROTECTED));
+        }
     }
 }

@@ -18,7 +18,7 @@ use std::{
 
 use clap::ValueEnum;
 use serde::Deserialize;
-use tenure_connect::disk::Disk;
+use tenure_connect::{access::FlowAccess, disk::Disk};
 use tenure_core::{
     coordinator::Settings, director::BaseUrl, flow::spec::Span, id::NodeName, session::Timing, upstream::Limit,
 };
@@ -109,6 +109,8 @@ pub struct Config {
     pub exec: BTreeMap<String, Vec<String>>,
     /// How many new connections the flows' upstreams accept, by `host` or `host:port`.
     pub connection_limits: BTreeMap<String, Limit>,
+    /// The variables and directories that flows and catalogs may use.
+    pub flow_access: FlowAccess,
     /// See [`Settings::trade_every`].
     pub trade_every: Duration,
     /// The data plane; servers only heed it.
@@ -312,6 +314,10 @@ impl RawConfig {
             dps,
             trade_every,
             connection_limits: self.connection_limits,
+            flow_access: FlowAccess {
+                directories: self.flow_access.directories.map(|all| all.iter().map(|dir| at_home(dir)).collect()),
+                env: self.flow_access.env,
+            },
             warnings: Vec::new(),
         })
     }

@@ -68,6 +68,9 @@ impl Identity {
         own: Option<Files>,
         open: bool,
     ) -> Result<Arc<Identity>, String> {
+        if let SecretSource::File(path) = source {
+            tenure_connect::secret::protect_file(path);
+        }
         let secrets = source.read().map_err(|why| format!("the cluster's secret: {why}"))?;
         let known = DerivedKeys::of(node, &names, secrets, own.as_ref()).map_err(|error| error.to_string())?;
         let (node, now) = (node.to_owned(), RwLock::new(Arc::new(known)));
@@ -128,6 +131,7 @@ impl Identity {
 
 impl DerivedKeys {
     fn of(node: &str, names: &[String], secrets: Secrets, own: Option<&Files>) -> Result<DerivedKeys, Broken> {
+        secrets.iter().for_each(tenure_connect::secret::protect);
         // Read before the files are, so that a change in between is seen later.
         let mark = own.map_or(0, Files::mark);
         let mut ends = authority::ends(node, names, &secrets)?;

@@ -9,12 +9,14 @@ use std::{
 use tenure_core::catalog::FileRows;
 
 use super::{BYTES_MAX, RowList, blocking, list::check_length, text};
+use crate::secret;
 
 pub(super) async fn read(from: &FileRows) -> Result<RowList, String> {
     let FileRows { path, format, items } = from.clone();
     let rows = blocking(move || {
         let bytes = unchanged(&path).map_err(|error| error.to_string())?;
         check_length(bytes.len())?;
+        secret::check_not_protected(Some(&path), &bytes)?;
         let ending = Path::new(&path).extension().unwrap_or_default().to_string_lossy();
         text::parse(&bytes, format.unwrap_or_else(|| text::format_of(&ending)), &items, "")
     });

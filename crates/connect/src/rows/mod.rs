@@ -21,7 +21,7 @@ pub use self::{
     list::{BYTES_MAX, ROWS_MAX, RowList, within},
     text::parse,
 };
-use crate::{http::HttpClient, reach::Reach, secret, source::exec::ExecList};
+use crate::{access::FlowAccess, http::HttpClient, reach::Reach, secret, source::exec::ExecList};
 
 /// Reads lists: the real ones, or a simulator's.
 pub trait RowReader: Send + Sync {
@@ -32,19 +32,31 @@ pub trait RowReader: Send + Sync {
 /// The sources of this build.
 pub struct RowSources {
     exec: ExecList,
+    access: FlowAccess,
     aws: Provider,
     http: HttpClient,
 }
 
 impl RowSources {
-    /// With the commands that the operator listed, and this node's credentials of AWS.
-    pub fn new(exec: ExecList, aws: Provider) -> RowSources {
-        RowSources { exec, aws, http: HttpClient::new(Reach::Anywhere) }
+    /// With the commands that the operator listed, the variables and files that are allowed, and this node's credentials
+    /// of AWS.
+    pub fn new(exec: ExecList, access: FlowAccess, aws: Provider) -> RowSources {
+        RowSources { exec, access, aws, http: HttpClient::new(Reach::Anywhere) }
     }
 }
 
 impl RowReader for RowSources {
     fn read<'a>(&'a self, from: &'a RowSource) -> BoxFuture<'a, Result<RowList, String>> {
+        Box::pin(async move {
+            let (access, source) = (self.access.clone(), from.clone());
+            blocking(move || access.check_rows(&source).map_err(|reason| reason.detail)).await?;
+            self.read_allowed(from).await
+        })
+    }
+}
+
+impl RowSources {
+    fn read_allowed<'a>(&'a self, from: &'a RowSource) -> BoxFuture<'a, Result<RowList, String>> {
         match from {
             RowSource::Postgres(from) => Box::pin(postgres::read(from)),
             RowSource::DynamoDb(from) => Box::pin(dynamodb::read(from, &self.aws)),

@@ -34,6 +34,7 @@ use super::{
     stdout::StdoutHub,
 };
 use crate::{
+    access::FlowAccess,
     connectors::{Looked, SinkOpener},
     source::tls::Trust,
     world::World,
@@ -54,6 +55,7 @@ struct Registry {
     trust: Trust,
     checkpoints: OnceLock<Arc<dyn Checkpoints>>,
     rejected_dir: OnceLock<PathBuf>,
+    access: OnceLock<FlowAccess>,
     /// Held while a hub starts, which may read files, so that no two start for one address.
     starting: Mutex<()>,
     /// Held for moments only: async threads take it too.
@@ -87,6 +89,7 @@ impl Sinks {
             trust: Trust::default(),
             checkpoints: OnceLock::new(),
             rejected_dir: OnceLock::new(),
+            access: OnceLock::new(),
             starting: Mutex::default(),
             open: Mutex::default(),
         }))
@@ -103,6 +106,13 @@ impl Sinks {
     #[must_use]
     pub fn with_rejected_dir(self, dir: PathBuf) -> Sinks {
         self.0.rejected_dir.get_or_init(|| dir);
+        self
+    }
+
+    /// The same, for flows that may use only these variables and files.
+    #[must_use]
+    pub fn restricted(self, access: FlowAccess) -> Sinks {
+        self.0.access.get_or_init(|| access);
         self
     }
 
@@ -189,6 +199,7 @@ impl Registry {
 
     /// Reads files: not to be called where others wait.
     fn handle(&self, spec: &Spec) -> Result<Arc<dyn FlowSink>, Reason> {
+        self.check_access(&spec.sink)?;
         let sink = self.bare_handle(spec)?;
         Ok(match self.rejected_dir.get().filter(|_| spec.sink.table().is_none()) {
             Some(dir) => Arc::new(WithRejectedFile::new(sink, dir, &spec.id)),
@@ -224,7 +235,12 @@ impl Registry {
         })
     }
 
+    fn check_access(&self, sink: &Sink) -> Result<(), Reason> {
+        self.access.get().map_or(Ok(()), |access| access.check_sink(sink))
+    }
+
     fn hub(&self, sink: &Sink) -> Result<Arc<dyn Hub>, Reason> {
+        self.check_access(sink)?;
         let _within = self.runtime.enter();
         Ok(match sink {
             Sink::Sqlite(sqlite) => self.sqlite(&sqlite.path)?,

@@ -20,18 +20,19 @@ use super::{
     http::Get,
     ingest::Inlets,
     request,
-    secrets::Secrets,
+    secrets::SourceSecrets,
     tcp,
     tls::Trust,
     upstreams::Upstreams,
     websocket::{self, Invitation},
 };
-use crate::{codec::in_session, descriptors, record::Position};
+use crate::{access::FlowAccess, codec::in_session, descriptors, record::Position};
 
 /// The sources of this build.
 #[derive(Clone)]
 pub struct Sources {
     exec: Arc<ExecList>,
+    access: Arc<FlowAccess>,
     trust: Trust,
     inlets: Inlets,
     upstreams: Arc<Upstreams>,
@@ -46,6 +47,7 @@ impl Sources {
         let upstreams = Arc::new(Upstreams::new(BTreeMap::new()));
         Sources {
             exec: Arc::new(exec),
+            access: Arc::default(),
             trust: Trust::default(),
             inlets: Inlets::default(),
             upstreams,
@@ -57,6 +59,12 @@ impl Sources {
     #[must_use]
     pub fn limited(self, limits: BTreeMap<String, Limit>) -> Sources {
         Sources { upstreams: Arc::new(Upstreams::new(limits)), ..self }
+    }
+
+    /// The same, for flows that may use only these variables and files.
+    #[must_use]
+    pub fn restricted(self, access: FlowAccess) -> Sources {
+        Sources { access: Arc::new(access), ..self }
     }
 
     /// The same, with the records of `ingest` flows coming from there.
@@ -84,7 +92,8 @@ impl Opener for Sources {
     fn open_if_changed(&self, spec: &Arc<Spec>, position: Option<&Position>, etag: Option<&str>) -> Opening {
         let (all, spec, position, etag) = (self.clone(), Arc::clone(spec), position.cloned(), etag.map(str::to_owned));
         Box::pin(async move {
-            let secrets = all.in_time(Secrets::of(&spec)).await?;
+            all.in_time(all.check_access(&spec)).await?;
+            let secrets = all.in_time(SourceSecrets::of(&spec)).await?;
             match all.open(&spec, &secrets, position, etag.as_deref()).await {
                 Ok(source) => Ok(secrets.guard(source)),
                 Err(reason) => Err(secrets.taken_out_of(reason)),
@@ -105,7 +114,7 @@ impl Sources {
     async fn open(
         &self,
         spec: &Arc<Spec>,
-        secrets: &Secrets,
+        secrets: &SourceSecrets,
         position: Option<Position>,
         etag: Option<&str>,
     ) -> Result<Box<dyn Source>, Reason> {
@@ -137,6 +146,17 @@ impl Sources {
         }
     }
 
+    async fn check_access(&self, spec: &Arc<Spec>) -> Result<(), Reason> {
+        if self.access.is_unrestricted() {
+            return Ok(());
+        }
+        let (access, spec) = (Arc::clone(&self.access), Arc::clone(spec));
+        let checked = tokio::task::spawn_blocking(move || access.check_source(&spec)).await;
+        checked.unwrap_or_else(|error| {
+            Err(Reason::new(Code::SecretMissing, format!("files could not be checked: {error}")))
+        })
+    }
+
     async fn in_time<T>(&self, opening: impl Future<Output = Result<T, Reason>>) -> Result<T, Reason> {
         let late =
             |_| Reason::new(Code::SourceUnreachable, format!("the source was not open within {:?}", self.within));
@@ -145,7 +165,7 @@ impl Sources {
 }
 
 /// What the flow's texts may name.
-fn names(document: &Document, secrets: &Secrets, position: Option<Position>) -> Names {
+fn names(document: &Document, secrets: &SourceSecrets, position: Option<Position>) -> Names {
     let mut position = position.map_or_else(String::new, |position| position.0.into());
     let mut session = None;
     if document.codec.position().is_some_and(|it| it.session().is_some()) {

@@ -77,7 +77,7 @@ codes! {
             "The sink answers and refuses: a right, a table or a column is missing, or has the wrong type."
             "Mend the table, its columns or the rights on it; the flow tries again by itself. `--force` stops it without the sink's word."
         SecretMissing "secret_missing" "Secret is missing"
-            "A variable or a file that the flow names is not there on its node."
+            "A variable or a file that the flow names is not there on its node, or flows may not use it."
             "Give it to every node that may run the flow. Variables count from the node's next start, files at once. If it is gone for good, `--force` stops the flow."
         ExecNotListed "exec_not_listed" "Command is not allowed"
             "The command is not listed in the `tenure.toml` of the flow's node."

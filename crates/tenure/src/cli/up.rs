@@ -25,12 +25,16 @@ Examples:
 
 Every setting is also a variable (TENURE_DATA, TENURE_SESSION_TTL, ..) and a key in tenure.toml
 (data = \"d\", session-ttl = \"5s\", label = { zone = \"eu\" }); flags go first, then variables, then the
-file. Commands for exec sources, and how many new connections hosts accept, stand in the file only:
+file. Commands for exec sources, how many new connections hosts accept, and which variables and
+directories flows may use are set in the file only:
 
   [exec.ticker]
   command = [\"/usr/local/bin/ticker\", \"--json\"]
   [connection-limits]
   \"feed.example.com\" = \"8/s\"
+  [flow-access]
+  env = [\"PG_URL\", \"FEED_*\"]
+  directories = [\"/run/secrets/feeds\"]
 
 A first SIGTERM or Ctrl-C hands the flows over and ends; a second one ends at once. A closed terminal
 counts as the first, unless the node was started with nohup.";

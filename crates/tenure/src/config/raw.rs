@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, env::VarError, path::PathBuf};
 
 use clap::Args;
 use serde::Deserialize;
+use tenure_connect::{access::FlowAccess, bounded, encoding};
 use tenure_core::{flow::spec::Span, upstream::Limit};
 
 use super::{LogFormat, RawDps, Role, file};
@@ -132,10 +133,16 @@ pub struct RawConfig {
     /// How many new connections hosts accept; in the file only: `[connection-limits]`.
     #[arg(skip)]
     pub connection_limits: BTreeMap<String, Limit>,
+    /// The variables and directories that flows may use; in the file only: `[flow-access]`.
+    #[arg(skip)]
+    pub flow_access: FlowAccess,
     /// The data plane for control planes of dataspaces; in the file only: `[dps]`.
     #[arg(skip)]
     pub dps: RawDps,
 }
+
+/// The longest `tenure.toml`.
+const MAX_FILE_BYTES: usize = 4 * 1024 * 1024;
 
 /// A command that the operator lists.
 #[derive(Deserialize, Clone, PartialEq, Eq, Debug)]
@@ -154,7 +161,10 @@ impl RawConfig {
         self = self.with_secret();
         let named = self.config.clone();
         let path = named.clone().unwrap_or_else(|| PathBuf::from(FILE));
-        match std::fs::read_to_string(&path) {
+        let read = bounded::read_file(&path, MAX_FILE_BYTES);
+        match read.and_then(|bytes| {
+            encoding::text_of(&bytes).map(String::from).ok_or_else(|| std::io::Error::other("it is not UTF-8 text"))
+        }) {
             Ok(text) => Ok(self.or(RawConfig::from_text(&path.display().to_string(), &text)?)),
             Err(error) if named.is_none() && error.kind() == std::io::ErrorKind::NotFound => Ok(self),
             Err(error) => Err(vec![format!("{}: {error}", path.display())]),
@@ -217,6 +227,7 @@ impl RawConfig {
             election_max: self.election_max.or(file.election_max),
             dps: file.dps,
             exec: file.exec,
+            flow_access: file.flow_access,
             connection_limits: file.connection_limits,
         }
     }

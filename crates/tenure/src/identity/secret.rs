@@ -1,12 +1,14 @@
 //! The secret that all nodes of a cluster share.
 
 use std::{
-    fmt, fs,
+    fmt,
     path::{Path, PathBuf},
 };
 
+use tenure_connect::{bounded, encoding, secret};
+
 /// The environment variable with the secret. There is no flag: everybody on a machine reads those.
-pub const VARIABLE: &str = "TENURE_SECRET";
+pub const VARIABLE: &str = secret::CLUSTER_VARIABLE;
 /// Any caller is shown a certificate, and can try words against it at leisure.
 const SHORTEST: usize = 32;
 /// What makes a good one.
@@ -72,7 +74,8 @@ impl SecretSource {
 }
 
 fn file(path: &Path) -> Result<Secrets, String> {
-    Secrets::parse(&fs::read_to_string(path).map_err(|error| error.to_string())?)
+    let bytes = bounded::read_file(path, secret::MAX_FILE_BYTES).map_err(|error| error.to_string())?;
+    Secrets::parse(&encoding::text_of(&bytes).ok_or("it is not text")?)
 }
 
 #[cfg(test)]

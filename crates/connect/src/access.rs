@@ -1,0 +1,184 @@
+//! Which of a node's variables and files its flows and catalogs may use: `[flow-access]` in `tenure.toml`.
+
+use std::path::{Component, Path, PathBuf};
+
+use serde::Deserialize;
+use tenure_core::{
+    catalog::RowSource,
+    flow::{
+        Document, Reason,
+        reason::Code,
+        spec::{Secret, Sink, SourceKind, Text},
+    },
+};
+
+use crate::percent;
+
+/// The options of a connection string that name a file, in lower case.
+const FILE_OPTIONS: [&str; 5] = ["sslcert", "sslkey", "sslrootcert", "tlscafile", "tlscertificatekeyfile"];
+
+/// A list that is not given allows everything.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct FlowAccess {
+    /// Names of environment variables. A name that ends with `*` allows every name that starts so.
+    pub env: Option<Vec<String>>,
+    /// Directories, with everything below them.
+    pub directories: Option<Vec<PathBuf>>,
+}
+
+impl FlowAccess {
+    /// True if no check can fail.
+    pub(crate) fn is_unrestricted(&self) -> bool {
+        *self == FlowAccess::default()
+    }
+
+    /// Checks a flow's parameters and its source. Like the other checks, it may block on the file system.
+    pub(crate) fn check_source(&self, flow: &Document) -> Result<(), Reason> {
+        flow.params.iter().chain(flow.source.headers()).try_for_each(|(_, text)| self.text(text))?;
+        flow.source.given().try_for_each(|source| match source {
+            SourceKind::Tcp(it) => self.files([&it.tls_ca, &it.tls_cert, &it.tls_key]),
+            SourceKind::WebSocket(it) => self.files([&it.tls_ca, &it.tls_cert, &it.tls_key]),
+            SourceKind::Http(it) => self.files([&it.tls_ca, &it.tls_cert, &it.tls_key]),
+            SourceKind::Ingest(it) => self.secret(&it.token),
+            SourceKind::Exec(_) => Ok(()),
+        })
+    }
+
+    pub(crate) fn check_sink(&self, sink: &Sink) -> Result<(), Reason> {
+        match sink {
+            Sink::Postgres(it) => self.connection(&it.url),
+            Sink::MongoDb(it) => self.connection(&it.url),
+            Sink::Sqlite(it) => self.file(&it.path),
+            Sink::Http(it) => {
+                it.headers.values().chain([&it.url]).try_for_each(|text| self.text(text))?;
+                self.files([&it.tls_ca])
+            }
+            Sink::Stdout(_) => Ok(()),
+        }
+    }
+
+    pub(crate) fn check_rows(&self, source: &RowSource) -> Result<(), Reason> {
+        match source {
+            RowSource::Postgres(it) => self.connection(&it.url),
+            RowSource::MongoDb(it) => self.connection(&it.url),
+            RowSource::Http(it) => it.bearer.iter().try_for_each(|it| self.secret(it)).and(self.files([&it.tls_ca])),
+            RowSource::File(it) => self.file(&it.path),
+            RowSource::DynamoDb(_) | RowSource::Exec(_) => Ok(()),
+        }
+    }
+
+    fn text(&self, text: &Text) -> Result<(), Reason> {
+        if let Text::Secret(secret) = text { self.secret(secret) } else { Ok(()) }
+    }
+
+    fn secret(&self, secret: &Secret) -> Result<(), Reason> {
+        match secret {
+            Secret::Env(name) => {
+                let allows = |it: &String| it.strip_suffix('*').map_or(it == name, |start| name.starts_with(start));
+                let is_allowed = self.env.as_ref().is_none_or(|allowed| allowed.iter().any(allows));
+                if is_allowed { Ok(()) } else { Err(refused(&format!("the environment variable {name}"), "env")) }
+            }
+            Secret::File(path) => self.file(path),
+            Secret::Value(_) | Secret::Sealed(_) => Ok(()),
+        }
+    }
+
+    /// The operator wrote the connection strings in variables and files, but not one that is in the document.
+    fn connection(&self, url: &Secret) -> Result<(), Reason> {
+        let (Secret::Value(url), Some(_)) = (url, &self.directories) else { return self.secret(url) };
+        let url = percent::decoded(url).to_ascii_lowercase();
+        let names_a_file = |option: &&str| {
+            let mut values = url.split(*option).skip(1);
+            values.any(|value| !matches!(value.split(['&', ' ']).next(), Some("=system")))
+        };
+        let Some(option) = FILE_OPTIONS.into_iter().find(names_a_file) else { return Ok(()) };
+        let why = "`[flow-access]` restricts the files of this node; put the connection string in a variable or a file";
+        Err(Reason::new(
+            Code::SecretMissing,
+            format!("a connection string in a document may not have {option}, because {why}"),
+        ))
+    }
+
+    fn files<const N: usize>(&self, paths: [&Option<String>; N]) -> Result<(), Reason> {
+        paths.into_iter().flatten().try_for_each(|path| self.file(path))
+    }
+
+    fn file(&self, path: &str) -> Result<(), Reason> {
+        if self.is_unrestricted() {
+            return Ok(());
+        }
+        let real = real_path(Path::new(path));
+        let is_within =
+            |dir: &PathBuf| real.as_ref().zip(real_path(dir)).is_some_and(|(real, dir)| real.starts_with(dir));
+        if self.directories.as_ref().is_some_and(|allowed| !allowed.iter().any(is_within)) {
+            return Err(refused(&format!("the file {path}"), "directories"));
+        }
+        if self.env.is_some() && real.is_some_and(|real| real.starts_with("/proc")) {
+            return Err(refused(&format!("the file {path}, which can show any variable,"), "env"));
+        }
+        Ok(())
+    }
+}
+
+fn refused(what: &str, list: &str) -> Reason {
+    Reason::new(
+        Code::SecretMissing,
+        format!("{what} is not allowed by `{list}` under `[flow-access]` in this node's tenure.toml"),
+    )
+}
+
+/// The path with its links and `..` resolved. Its last parts need not exist yet. None for a link that leads nowhere.
+fn real_path(path: &Path) -> Option<PathBuf> {
+    let path = std::path::absolute(path).ok()?;
+    let existing = path.ancestors().find(|part| part.symlink_metadata().is_ok())?;
+    let rest = path.strip_prefix(existing).ok()?;
+    rest.components()
+        .all(|part| matches!(part, Component::Normal(_)))
+        .then_some(existing.canonicalize().ok()?.join(rest))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{fs, os::unix::fs::symlink};
+
+    use super::*;
+
+    #[test]
+    fn a_variable_is_allowed_by_its_name_or_a_prefix() {
+        let access = FlowAccess { env: Some(vec!["PG_URL".into(), "FEED_*".into()]), directories: None };
+        let is_allowed = |name: &str| access.secret(&Secret::Env(name.into())).is_ok();
+        assert_eq!(
+            ["PG_URL", "FEED_KEY", "PG_URL2", "AWS_SECRET_ACCESS_KEY"].map(is_allowed),
+            [true, true, false, false]
+        );
+        assert!(access.file("/proc/self/environ").is_err() && access.file("/etc/hostname").is_ok());
+    }
+
+    #[test]
+    fn no_link_or_parent_leads_out_of_a_directory() {
+        let root = tempfile::tempdir().unwrap();
+        let at = |name: &str| root.path().join(name);
+        fs::create_dir(at("feeds")).unwrap();
+        fs::write(at("private"), "x").unwrap();
+        symlink(at("private"), at("feeds/link")).unwrap();
+        symlink(at("nothing"), at("feeds/dangling")).unwrap();
+        let access = FlowAccess { env: None, directories: Some(vec![at("feeds")]) };
+        let is_allowed = |name: &str| access.file(at(name).to_str().unwrap()).is_ok();
+        assert!(is_allowed("feeds/new.db") && is_allowed("feeds/../feeds/sub/key"));
+        for outside in
+            ["private", "feeds2/key", "feeds/../private", "feeds/no/../../private", "feeds/link", "feeds/dangling"]
+        {
+            assert!(!is_allowed(outside), "{outside}");
+        }
+    }
+
+    #[test]
+    fn a_connection_string_in_a_document_names_no_file() {
+        let access = FlowAccess { env: None, directories: Some(Vec::new()) };
+        let is_allowed = |url: &str| access.connection(&Secret::Value(url.into())).is_ok();
+        assert!(is_allowed("postgres://h/d?sslmode=verify-full&sslrootcert=system"));
+        assert!(!is_allowed("postgres://h/d?ssl%6bey=/k") && !is_allowed("mongodb://h/d?tlsCAFile=/ca"));
+        assert!(!is_allowed("host=h sslcert = /c"));
+    }
+}

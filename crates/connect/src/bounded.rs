@@ -1,0 +1,28 @@
+//! Reading files that users name, which may be huge or endless.
+
+use std::{
+    fs::File,
+    io::{self, Read},
+    path::Path,
+};
+
+/// The content of a file.
+///
+/// # Errors
+/// It cannot be read, or is longer than `limit` bytes.
+pub fn read_file(path: impl AsRef<Path>, limit: usize) -> io::Result<Vec<u8>> {
+    read(File::open(path)?, limit)
+}
+
+/// The same for any stream.
+///
+/// # Errors
+/// As for [`read_file`].
+pub fn read(from: impl Read, limit: usize) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    if from.take(limit as u64 + 1).read_to_end(&mut bytes)? <= limit {
+        return Ok(bytes);
+    }
+    let size = if limit >> 20 > 0 { format!("{} MiB", limit >> 20) } else { format!("{} KiB", limit >> 10) };
+    Err(io::Error::new(io::ErrorKind::FileTooLarge, format!("it is longer than {size}")))
+}
