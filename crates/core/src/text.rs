@@ -19,6 +19,24 @@ pub fn printable(text: &str) -> Cow<'_, str> {
     escaped.into()
 }
 
+/// The same for text of several lines, whose line feeds and tabs stay.
+pub fn printable_lines(text: &str) -> String {
+    let part = |part: &str| {
+        let (line, end) = part.split_at(part.len() - usize::from(part.ends_with(['\n', '\t'])));
+        printable(line).into_owned() + end
+    };
+    text.split_inclusive(['\n', '\t']).map(part).collect()
+}
+
+/// JSON text in which those characters are escaped, too, that JSON allows as they are. Its value is the same.
+pub fn printable_json(json: &str) -> Cow<'_, str> {
+    let is_raw = |c: char| c >= ' ' && is_unprintable(c);
+    if !json.contains(is_raw) {
+        return json.into();
+    }
+    json.chars().map(|c| if is_raw(c) { format!("\\u{:04x}", u32::from(c)) } else { c.into() }).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -27,5 +45,11 @@ mod tests {
     fn control_characters_become_escapes_and_other_text_is_unchanged() {
         assert_eq!(printable("a\x1b[2J\r\n\u{9b}\u{202e}ü"), r"a\u{1b}[2J\r\n\u{9b}\u{202e}ü");
         assert_eq!(printable(r#"Köln "x" \n"#), r#"Köln "x" \n"#);
+    }
+
+    #[test]
+    fn lines_keep_their_breaks_and_json_its_value() {
+        assert_eq!(printable_lines("a\x1b\n\tb\r\n"), "a\\u{1b}\n\tb\\r\n");
+        assert_eq!(printable_json("{\n\"a\": \"\u{9b}\u{7f}ü\"}"), "{\n\"a\": \"\\u009b\\u007fü\"}");
     }
 }

@@ -9,7 +9,7 @@ use reqwest::{
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::{Ask, failure::Failure, format::Format, own::Own};
+use super::{Ask, failure::Failure, format::Format, own::Own, show};
 use crate::{
     api::{
         problem::Problem,
@@ -121,8 +121,16 @@ impl Client {
     pub(super) async fn read<T: DeserializeOwned>(&self, request: RequestBuilder) -> Result<T, Failure> {
         let answer = self.send(request).await?;
         let body = answer.bytes().await.map_err(|error| self.unreachable(&error))?;
-        serde_json::from_slice(&body)
+        self.parse(&body)
             .map_err(|error| Failure::failed(format!("{} answered in words of another version: {error}", self.server)))
+    }
+
+    /// Reads a server's JSON. For people, the control characters of its texts are escaped here, once for all commands.
+    pub(super) fn parse<T: DeserializeOwned>(&self, json: &[u8]) -> serde_json::Result<T> {
+        if self.format != Format::Table || json.iter().all(|byte| *byte < 0x7f && *byte != b'\\') {
+            return serde_json::from_slice(json);
+        }
+        serde_json::from_value(printable(serde_json::from_slice(json)?))
     }
 
     /// Sends it; an answer that is no success is a failure.
@@ -156,5 +164,21 @@ impl Client {
             self.server.as_str().trim_end_matches('/'),
             why
         ))
+    }
+}
+
+fn printable(value: Value) -> Value {
+    match value {
+        Value::String(text) => show::printable(&text).into(),
+        Value::Array(items) => items.into_iter().map(printable).collect(),
+        Value::Object(members) => {
+            // Documents are printed as JSON, and must stay what they are.
+            let is_document = |name: &str, value: &Value| matches!(name, "spec" | "samples") && !value.is_string();
+            let member = |(name, value): (String, Value)| {
+                (show::printable(&name), if is_document(&name, &value) { value } else { printable(value) })
+            };
+            members.into_iter().map(member).collect()
+        }
+        Value::Null | Value::Bool(_) | Value::Number(_) => value,
     }
 }

@@ -84,7 +84,7 @@ async fn listen(
         text.extend_from_slice(&part);
         while let Some(end) = text.iter().position(|b| *b == b'\n') {
             let line: Vec<u8> = text.drain(..=end).collect();
-            if let Some(event) = event(&line) {
+            if let Some(event) = event(client, &line) {
                 *after = Some(event.id.clone());
                 hear(event)?;
             }
@@ -94,8 +94,8 @@ async fn listen(
 }
 
 /// Each event's data is one line; ids and kinds are in it, too.
-fn event(line: &[u8]) -> Option<EventView> {
-    serde_json::from_slice(line.strip_prefix(b"data:")?).ok()
+fn event(client: &Client, line: &[u8]) -> Option<EventView> {
+    client.parse(line.strip_prefix(b"data:")?).ok()
 }
 
 fn show(format: Format, event: &EventView) -> Result<(), Failure> {

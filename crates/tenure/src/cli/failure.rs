@@ -8,6 +8,7 @@ use std::{
 
 use owo_colors::OwoColorize;
 use serde_json::json;
+use tenure_core::text::{printable_json, printable_lines};
 
 use super::format::Format;
 use crate::{api::problem::Problem, documents::Mistake};
@@ -57,7 +58,9 @@ impl Failure {
             (Failure::Documents(mistakes), Format::Json | Format::Ndjson) => {
                 let mistakes: Vec<String> = mistakes.iter().map(ToString::to_string).collect();
                 let message = "the documents are not right; nothing was done with them";
-                line(json!({ "error": { "message": message, "exit_code": code, "mistakes": mistakes } }));
+                line(printable_json(
+                    &json!({ "error": { "message": message, "exit_code": code, "mistakes": mistakes } }).to_string(),
+                ));
             }
             (
                 Failure::Failed(m)
@@ -69,7 +72,7 @@ impl Failure {
             ) => match format {
                 Format::Table => error(&m),
                 Format::Json | Format::Ndjson => {
-                    line(json!({ "error": { "message": m, "exit_code": code } }));
+                    line(printable_json(&json!({ "error": { "message": m, "exit_code": code } }).to_string()));
                 }
             },
         }
@@ -138,7 +141,7 @@ impl Failures {
 
 /// One error line.
 pub(super) fn error(message: &str) {
-    line(format_args!("{} {message}", "error:".red().bold()));
+    line(format_args!("{} {}", "error:".red().bold(), printable_lines(message)));
 }
 
 /// Who has closed standard error still gets the exit code.
@@ -148,15 +151,15 @@ fn line(text: impl Display) {
 
 /// One line of advice, on standard error: what is read by programs stays as it is.
 pub(super) fn note(message: &str) {
-    line(format_args!("{} {message}", "note:".bold()));
+    line(format_args!("{} {}", "note:".bold(), printable_lines(message)));
 }
 
 fn documents(mistakes: &[Mistake]) {
     let terminal = io::IsTerminal::is_terminal(&io::stderr());
     for mistake in mistakes {
-        line(mistake);
+        line(printable_lines(&mistake.to_string()));
         if terminal && let Some(snippet) = mistake.snippet() {
-            line(snippet.dimmed());
+            line(printable_lines(&snippet).dimmed());
         }
     }
     let documents = if mistakes.len() == 1 { "mistake" } else { "mistakes" };

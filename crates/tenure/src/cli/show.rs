@@ -8,14 +8,20 @@ use std::{
 
 use comfy_table::{Attribute, Cell, Color, ContentArrangement, Table, presets};
 use serde::Serialize;
+use tenure_core::text::{self, printable_json, printable_lines};
 
 use super::{failure::Failure, format::Format};
 use crate::api::views::StateView;
 
-/// Prints a line, or lines.
+/// Prints a line, or lines. Control characters are escaped.
 pub(super) fn line(text: impl AsRef<str>) -> Result<(), Failure> {
+    styled(&printable_lines(text.as_ref()))
+}
+
+/// Prints text with colours. The caller has made its other parts [`printable`].
+pub(super) fn styled(text: &str) -> Result<(), Failure> {
     let mut out = anstream::stdout().lock();
-    writeln!(out, "{}", text.as_ref())?;
+    writeln!(out, "{text}")?;
     Ok(out.flush()?)
 }
 
@@ -25,7 +31,7 @@ pub(super) fn json<T: Serialize>(format: Format, value: &T) -> Result<(), Failur
         Format::Ndjson => serde_json::to_string(value),
         Format::Json | Format::Table => serde_json::to_string_pretty(value),
     };
-    line(text.map_err(io::Error::from)?)
+    styled(&printable_json(&text.map_err(io::Error::from)?))
 }
 
 /// Prints a list: whole, or an item per line.
@@ -35,8 +41,7 @@ pub(super) fn list<T: Serialize, L: Serialize>(format: Format, whole: &L, items:
     }
     let mut out = io::BufWriter::new(io::stdout().lock());
     for item in items {
-        serde_json::to_writer(&mut out, item).map_err(io::Error::from)?;
-        out.write_all(b"\n")?;
+        writeln!(out, "{}", printable_json(&serde_json::to_string(item).map_err(io::Error::from)?))?;
     }
     Ok(out.flush()?)
 }
@@ -49,10 +54,10 @@ pub(super) fn table(header: &[&str]) -> Table {
     table
 }
 
-/// Prints a table without trailing blanks.
+/// Prints a table without trailing blanks. Its cells are [`printable`], as is every text that the client has read.
 pub(super) fn print(table: &Table) -> Result<(), Failure> {
     let text: Vec<String> = table.trim_fmt().lines().map(|l| l.strip_prefix(' ').unwrap_or(l).to_owned()).collect();
-    line(text.join("\n"))
+    styled(&text.join("\n"))
 }
 
 /// Prints names and values, aligned.
@@ -117,5 +122,5 @@ pub(super) fn count(number: usize, noun: &str) -> String {
 
 /// What users and upstreams wrote moves no cursor.
 pub(super) fn printable(text: &str) -> String {
-    text.replace(char::is_control, "\u{fffd}")
+    text::printable(text).into_owned()
 }

@@ -53,7 +53,7 @@ impl Top {
         let activity = Mutex::new(Activity::default());
         if !io::stdout().is_terminal() {
             let lines = look(client, &mut LastResponses::default(), &activity, (160, usize::MAX)).await?;
-            return show::line(lines.join("\n"));
+            return show::styled(&lines.join("\n"));
         }
         let first: ClusterView = client.get(&["v1", "cluster"], &[]).await?;
         let after = Some(format!("{}:0", first.answered_by));

@@ -99,7 +99,9 @@ fn log(config: &Config) {
     let filter = tracing_subscriber::EnvFilter::new(&config.log);
     let lines = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| stderr::Log);
     match config.log_format {
-        LogFormat::Text => lines.with_ansi(io::IsTerminal::is_terminal(&io::stderr())).init(),
+        LogFormat::Text => {
+            lines.fmt_fields(stderr::PrintableFields).with_ansi(io::IsTerminal::is_terminal(&io::stderr())).init()
+        }
         LogFormat::Json => {
             stderr::speak_json();
             lines.json().init();

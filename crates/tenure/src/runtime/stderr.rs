@@ -6,7 +6,7 @@
 
 use std::{
     backtrace::{Backtrace, BacktraceStatus},
-    fmt::Display,
+    fmt::{self, Display},
     io::{self, Write},
     panic,
     sync::{
@@ -19,10 +19,15 @@ use std::{
 };
 
 use serde_json::json;
+use tenure_core::text::{printable, printable_json, printable_lines};
 use tracing::Level;
-use tracing_subscriber::fmt::{
-    format::Writer,
-    time::{FormatTime as _, SystemTime},
+use tracing_subscriber::{
+    field::RecordFields,
+    fmt::{
+        FormatFields,
+        format::{DefaultFields, Writer},
+        time::{FormatTime as _, SystemTime},
+    },
 };
 
 /// So many lines wait for the thread; what is said beyond that is dropped.
@@ -64,7 +69,11 @@ pub fn speak_json() {
 
 /// Leaves a line to be written, whatever is logged.
 pub fn say(level: Level, line: impl Display) {
-    let line = if JSON.load(Ordering::Relaxed) { json(level, &line.to_string()) } else { line.to_string() };
+    let line = if JSON.load(Ordering::Relaxed) {
+        printable_json(&json(level, &line.to_string())).into_owned()
+    } else {
+        printable_lines(&line.to_string())
+    };
     drop(PEN.try_send(Said::Line(format!("{line}\n").into_bytes())));
 }
 
@@ -104,11 +113,23 @@ pub struct Log;
 impl Write for Log {
     /// The log writes a line at a time.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        drop(PEN.try_send(Said::Line(line.to_vec())));
+        let text = String::from_utf8_lossy(line);
+        drop(PEN.try_send(Said::Line(printable_json(&text).as_bytes().to_vec())));
         Ok(line.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+/// The message and the fields of a line of the text log, with their control characters escaped.
+pub struct PrintableFields;
+
+impl<'w> FormatFields<'w> for PrintableFields {
+    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'w>, fields: R) -> fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        writer.write_str(&printable(&text))
     }
 }

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use serde::Serialize;
+use tenure_core::text::printable;
 
 /// How bad it is.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize)]
@@ -66,9 +67,9 @@ impl Finding {
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(flow) = &self.flow {
-            write!(f, "{flow}: ")?;
+            write!(f, "{}: ", printable(flow))?;
         }
-        write!(f, "{}: {}", self.place, self.what)?;
+        write!(f, "{}: {}", printable(&self.place), printable(&self.what))?;
         if self.remedy.is_empty() { Ok(()) } else { write!(f, "; {}", self.remedy) }
     }
 }

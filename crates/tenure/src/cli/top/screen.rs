@@ -199,7 +199,7 @@ mod tests {
 8 records/s, 300 B/s; n1 answers
 voter n2 is gone
 
-     2  Secret is missing: PG_URL\u{fffd}[2J is not set
+     2  Secret is missing: PG_URL\\u{1b}[2J is not set
         Set it.
 
 NODE  STATE      FLOWS  RUNNING  RECORDS/S  FULL

@@ -81,7 +81,7 @@ pub(super) fn findings(findings: &[Finding]) -> Result<(), Failure> {
             true => format!("{} {finding}", "violation:".red().bold()),
             false => format!("{} {finding}", "note:".yellow()),
         };
-        show::line(text)?;
+        show::styled(&text)?;
     }
     if findings.len() > FOUND {
         show::line(format!("and {} more; --output json has all", findings.len() - FOUND))?;
@@ -152,7 +152,7 @@ impl Columns {
             (self.aside, line.kept_aside.to_string()),
         ];
         row.extend(more.into_iter().filter(|(is, _)| *is).map(|(_, cell)| cell));
-        row
+        row.iter().map(|cell| show::printable(cell)).collect()
     }
 }
 
