@@ -1,64 +1,182 @@
-//! A table as text: the first line names the columns. Every value is text, and an empty one is missing.
+//! A table as text: the first line names the columns, and an empty cell is missing.
+//!
+//! The fields are split here and not by a library, because three things matter that libraries hide: whether a field
+//! was quoted, a quote after a space, and the line of a quote that is never closed. After such a quote a lenient reader
+//! takes the rest of the file for one value, and the flows of those rows would be removed.
 
-use std::collections::BTreeMap;
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, HashMap},
+};
 
-use csv::{ReaderBuilder, StringRecord, Trim};
+use serde_json::value::RawValue;
 
-use super::RowList;
+use super::{COLUMNS_MAX, RowList, folded, unquoted_value};
 
-const SEPARATORS: [u8; 4] = *b",;\t|";
+const SEPARATORS: [char; 4] = [',', ';', '\t', '|'];
 
 pub(super) fn parse(text: &str) -> Result<RowList, String> {
-    // The reader would take all lines behind such a quote for one value, and their rows would seem to be gone.
-    let ends_field =
-        |behind: &str| behind.trim_start_matches(' ').bytes().next().is_none_or(|it| b",;\t|\r\n".contains(&it));
-    if text.matches('"').count() % 2 == 1 || !text.split('"').skip(2).step_by(2).all(ends_field) {
-        return Err("a quote (\") is not closed; a value with one stands in quotes, and has it twice".to_owned());
-    }
-    let (separator, text) = match text.as_bytes() {
-        [b's', b'e', b'p', b'=', separator, b'\r' | b'\n', ..] => (*separator, &text[5..]),
-        _ => (separator(text)?, text),
+    let mut records = match text.as_bytes() {
+        [b's', b'e', b'p', b'=', separator, b'\r' | b'\n', ..] => Records::new(&text[5..], char::from(*separator)),
+        _ => Records::new(text, separator(text)?),
     };
-    let mut lines = lines(text, separator);
-    let names = lines.next().ok_or("it is empty; its first line has to name the columns")?;
-    for (at, name) in names.iter().enumerate().filter(|(_, name)| !name.is_empty()) {
-        if let Some(first) = names.iter().take(at).position(|other| other.eq_ignore_ascii_case(name)) {
+    let header = records.next().ok_or("it is empty; its first line has to name the columns")??;
+    let mut first_use = HashMap::new();
+    for (at, name) in header.fields.iter().enumerate().filter(|(_, name)| !name.text.is_empty()) {
+        if let Some(first) = first_use.insert(folded(&name.text), at) {
             return Err(format!("columns {} and {} have the same name", first + 1, at + 1));
         }
     }
-    let mut rows = RowList::default();
-    for line in lines {
-        if line.len() < filled(&names) || filled(&line) > names.len() {
-            let number = line.position().map_or(0, csv::Position::line);
-            return Err(format!("line {number} has {} fields, and the first one names {}", line.len(), names.len()));
+    let (mut rows, needed) = (RowList::default(), header.filled());
+    for record in records {
+        let record = record?;
+        if record.fields.len() < needed || record.filled() > header.fields.len() {
+            let (line, has, named) = (record.line, record.fields.len(), header.fields.len());
+            let hint = if rows.rows().is_empty() && has > named { TITLE_HINT } else { "" };
+            return Err(format!("line {line} has {has} fields, and the first one names {named}{hint}"));
         }
-        rows.push(&names.iter().zip(&line).filter(|(_, value)| !value.is_empty()).collect::<BTreeMap<_, _>>())?;
+        let cells = header.fields.iter().zip(&record.fields).filter(|(_, cell)| !cell.text.is_empty());
+        rows.push(&cells.map(|(name, cell)| (&*name.text, cell.value())).collect::<BTreeMap<_, _>>())?;
     }
     Ok(rows)
 }
 
-/// How many fields there are without the empty ones at the end.
-fn filled(line: &StringRecord) -> usize {
-    line.len() - line.iter().rev().take_while(|field| field.is_empty()).count()
-}
-
-/// The lines that are not empty. A flexible reader of UTF-8 in memory has no errors.
-fn lines(text: &str, separator: u8) -> impl Iterator<Item = StringRecord> {
-    let mut reader = ReaderBuilder::new();
-    reader.delimiter(separator).has_headers(false).flexible(true).trim(Trim::All);
-    reader.from_reader(text.as_bytes()).into_records().flatten().filter(|line| filled(line) > 0)
-}
+const TITLE_HINT: &str = "; if the first line is a title, remove it, so that the names of the columns come first";
 
 /// The one that makes most columns of the first line.
-fn separator(text: &str) -> Result<u8, String> {
-    let mut columns = SEPARATORS.map(|it| (lines(text, it).next().map_or(0, |names| names.len()), it));
+fn separator(text: &str) -> Result<char, String> {
+    let record = |separator, nth| Records::new(text, separator).nth(nth).and_then(Result::ok);
+    let mut columns = SEPARATORS.map(|it| (record(it, 0).map_or(0, |names| names.fields.len()), it));
     columns.sort_unstable();
     let [.., (fewer, other), (most, best)] = columns;
     if most > 1 && fewer == most {
-        let (best, other) = (char::from(best), char::from(other));
         return Err(format!(
             "both {best:?} and {other:?} may separate the columns; begin with a line such as sep={best}"
         ));
     }
-    Ok(best)
+    let wider = SEPARATORS.into_iter().filter_map(|it| record(it, 1)).find(|second| second.filled() > 1);
+    match (record(best, 0), wider) {
+        (Some(first), Some(second)) if first.filled() == 1 => Err(format!(
+            "line {} has one field, and line {} has {}{TITLE_HINT}",
+            first.line,
+            second.line,
+            second.filled()
+        )),
+        _ => Ok(best),
+    }
+}
+
+struct Field<'t> {
+    /// Without quotes, and without white space around it.
+    text: Cow<'t, str>,
+    is_quoted: bool,
+}
+
+impl Field<'_> {
+    fn value(&self) -> Option<Box<RawValue>> {
+        let json =
+            if self.is_quoted { serde_json::Value::from(&*self.text).to_string() } else { unquoted_value(&self.text) };
+        RawValue::from_string(json).ok()
+    }
+}
+
+struct Record<'t> {
+    /// Where it starts.
+    line: usize,
+    fields: Vec<Field<'t>>,
+}
+
+impl Record<'_> {
+    /// How many fields there are without the empty ones at the end.
+    fn filled(&self) -> usize {
+        self.fields.len() - self.fields.iter().rev().take_while(|field| field.text.is_empty()).count()
+    }
+}
+
+/// The records that are not empty. It ends after an error.
+struct Records<'t> {
+    rest: &'t str,
+    separator: char,
+    line: usize,
+}
+
+impl<'t> Records<'t> {
+    fn new(text: &'t str, separator: char) -> Records<'t> {
+        Records { rest: text, separator, line: 1 }
+    }
+
+    fn record(&mut self) -> Result<Record<'t>, String> {
+        let mut record = Record { line: self.line, fields: vec![self.field()?] };
+        while let Some(rest) = self.rest.strip_prefix(self.separator) {
+            if record.fields.len() == COLUMNS_MAX {
+                return Err(format!("line {} has more than {COLUMNS_MAX} fields", record.line));
+            }
+            self.rest = rest;
+            record.fields.push(self.field()?);
+        }
+        self.rest = self.rest.strip_prefix("\r\n").or_else(|| self.rest.get(1..)).unwrap_or_default();
+        self.line += 1;
+        Ok(record)
+    }
+
+    /// Reads up to the next separator or line break. A quote within a field is an ordinary character.
+    fn field(&mut self) -> Result<Field<'t>, String> {
+        let separator = self.separator;
+        let ends = |c: char| c == separator || c == '\r' || c == '\n';
+        let is_padding = |c: char| c.is_whitespace() && !ends(c);
+        if let Some(opened) = self.rest.trim_start_matches(is_padding).strip_prefix('"') {
+            let closed =
+                closing_quote(opened).map(|at| (&opened[..at], opened[at + 1..].trim_start_matches(is_padding)));
+            match closed {
+                Some((inner, rest)) if rest.chars().next().is_none_or(ends) => {
+                    self.line += line_breaks(inner);
+                    self.rest = rest;
+                    return Ok(Field { text: inner.trim().replace("\"\"", "\"").into(), is_quoted: true });
+                }
+                // Only its first word is in quotes, as in `"Best" Co`.
+                Some((inner, _)) if !inner.contains(ends) => (),
+                _ => {
+                    let fix = "a value that starts with one has to be in quotes, with that quote doubled";
+                    return Err(format!("line {}: a quote (\") is not closed; {fix}", self.line));
+                }
+            }
+        }
+        let (text, rest) = self.rest.split_at(self.rest.find(ends).unwrap_or(self.rest.len()));
+        self.rest = rest;
+        Ok(Field { text: text.trim().into(), is_quoted: false })
+    }
+}
+
+impl<'t> Iterator for Records<'t> {
+    type Item = Result<Record<'t>, String>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        while !self.rest.is_empty() {
+            match self.record() {
+                Ok(record) if record.filled() == 0 => (),
+                record => {
+                    self.rest = if record.is_ok() { self.rest } else { "" };
+                    return Some(record);
+                }
+            }
+        }
+        None
+    }
+}
+
+/// The first quote that is not doubled.
+fn closing_quote(text: &str) -> Option<usize> {
+    let mut from = 0;
+    loop {
+        let at = from + text[from..].find('"')?;
+        if !text[at + 1..].starts_with('"') {
+            return Some(at);
+        }
+        from = at + 2;
+    }
+}
+
+/// Counts LF, CR LF and CR.
+pub(super) fn line_breaks(text: &str) -> usize {
+    text.matches(['\r', '\n']).count() - text.matches("\r\n").count()
 }

@@ -1,20 +1,29 @@
 //! Rows as JSON text: a fraction of the memory of parsed ones, and numbers stay as they were written.
 
-use std::collections::HashMap;
+use std::{collections::BTreeMap, fmt};
 
-use serde::Serialize;
+use serde::{
+    Deserializer as _, Serialize,
+    de::{Error as _, IgnoredAny, MapAccess, SeqAccess, Visitor},
+};
 use serde_json::value::{RawValue, to_raw_value};
+use tenure_core::catalog::RowFormat;
 
 /// A list has so many rows at most ...
 pub const ROWS_MAX: usize = 100_000;
 /// ... and so many bytes of JSON.
 pub const BYTES_MAX: usize = 64 * 1024 * 1024;
 
+/// A row has so many columns at most.
+pub const COLUMNS_MAX: usize = 100_000;
+
 /// The rows of one read.
 #[derive(Default)]
 pub struct RowList {
     rows: Vec<Box<RawValue>>,
     bytes: usize,
+    /// The format of the text that they were read from, if any.
+    pub format: Option<RowFormat>,
 }
 
 impl RowList {
@@ -32,7 +41,7 @@ impl RowList {
         self.bytes += row.get().len();
         self.rows.push(row);
         if self.rows.len() > ROWS_MAX {
-            return Err(format!("the list has more than {ROWS_MAX} rows; split it into several catalogs"));
+            return Err(too_many_rows());
         }
         check_length(self.bytes)
     }
@@ -47,6 +56,10 @@ impl IntoIterator for RowList {
     }
 }
 
+pub(super) fn too_many_rows() -> String {
+    format!("the list has more than {ROWS_MAX} rows; split it into several catalogs")
+}
+
 pub(super) fn check_length(bytes: usize) -> Result<(), String> {
     if bytes > BYTES_MAX {
         return Err(format!("the list is longer than {} MiB; leave out columns, or split it", BYTES_MAX >> 20));
@@ -58,11 +71,58 @@ pub(super) fn check_length(bytes: usize) -> Result<(), String> {
 pub fn within<'v>(value: &'v RawValue, pointer: &str) -> Option<&'v RawValue> {
     pointer.split('/').skip(1).try_fold(value, |value, part| {
         if value.get().starts_with('[') {
-            return serde_json::from_str::<Vec<&RawValue>>(value.get()).ok()?.get(part.parse::<usize>().ok()?).copied();
+            return elements(value.get(), ROWS_MAX)?.get(part.parse::<usize>().ok()?).copied();
         }
-        let mut members: HashMap<String, &RawValue> = serde_json::from_str(value.get()).ok()?;
-        members.remove(&part.replace("~1", "/").replace("~0", "~"))
+        members(value)?.remove(&part.replace("~1", "/").replace("~0", "~"))
     })
+}
+
+/// The first elements of a JSON array: all of them, or `limit` and one more. None if it is no array.
+pub fn elements(json: &str, limit: usize) -> Option<Vec<&RawValue>> {
+    struct First(usize);
+
+    impl<'j> Visitor<'j> for First {
+        type Value = Vec<&'j RawValue>;
+
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("an array")
+        }
+
+        fn visit_seq<A: SeqAccess<'j>>(self, mut all: A) -> Result<Self::Value, A::Error> {
+            let first = std::iter::from_fn(|| all.next_element().transpose())
+                .take(self.0.saturating_add(1))
+                .collect::<Result<Vec<_>, _>>()?;
+            while first.len() > self.0 && all.next_element::<IgnoredAny>()?.is_some() {}
+            Ok(first)
+        }
+    }
+
+    serde_json::Deserializer::from_str(json).deserialize_seq(First(limit)).ok()
+}
+
+/// The members of a JSON object. None if it is no object, or has more than [`COLUMNS_MAX`].
+pub fn members(json: &RawValue) -> Option<BTreeMap<String, &RawValue>> {
+    struct Members;
+
+    impl<'j> Visitor<'j> for Members {
+        type Value = BTreeMap<String, &'j RawValue>;
+
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("an object")
+        }
+
+        fn visit_map<A: MapAccess<'j>>(self, mut all: A) -> Result<Self::Value, A::Error> {
+            let mut members = BTreeMap::new();
+            while let Some((name, value)) = all.next_entry()? {
+                if members.insert(name, value).is_none() && members.len() > COLUMNS_MAX {
+                    return Err(A::Error::custom("too many members"));
+                }
+            }
+            Ok(members)
+        }
+    }
+
+    serde_json::Deserializer::from_str(json.get()).deserialize_map(Members).ok()
 }
 
 #[cfg(test)]
@@ -73,7 +133,7 @@ mod tests {
     fn a_list_ends_at_its_limits() {
         let mut many = RowList::default();
         assert_eq!((0..).find(|row| many.push(row).is_err()), Some(ROWS_MAX));
-        let mut long = RowList { rows: Vec::new(), bytes: BYTES_MAX - 1 };
+        let mut long = RowList { rows: Vec::new(), bytes: BYTES_MAX - 1, format: None };
         assert!(long.push(&1).is_ok() && long.push(&1).unwrap_err().contains("64 MiB"));
     }
 }

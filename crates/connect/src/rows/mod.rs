@@ -9,6 +9,7 @@ mod list;
 mod mongodb;
 mod postgres;
 mod text;
+mod yaml;
 
 use futures_util::future::BoxFuture;
 use tenure_aws::Provider;
@@ -18,8 +19,9 @@ use tenure_core::{
 };
 
 pub use self::{
-    list::{BYTES_MAX, ROWS_MAX, RowList, within},
+    list::{BYTES_MAX, COLUMNS_MAX, ROWS_MAX, RowList, elements, members, within},
     text::parse,
+    yaml::cause_of_error as cause_of_yaml_error,
 };
 use crate::{access::FlowAccess, http::HttpClient, reach::Reach, secret, source::exec::ExecList};
 
@@ -72,6 +74,21 @@ impl RowSources {
             }),
         }
     }
+}
+
+/// The name of a column without its letter case, which databases and spreadsheets change.
+pub fn folded(name: &str) -> String {
+    name.to_uppercase().to_lowercase()
+}
+
+/// The JSON for a value of CSV or YAML without quotes. It is text as it was written, unless JSON would read it as a
+/// whole number. Exports write such a number as `101` or as `101.0`, and every format has to give the same flow.
+fn unquoted_value(text: &str) -> String {
+    let digits = text.strip_suffix(".0").unwrap_or(text);
+    let digits = digits.strip_prefix('-').unwrap_or(digits);
+    let is_whole =
+        digits == "0" || !digits.is_empty() && !digits.starts_with('0') && digits.bytes().all(|b| b.is_ascii_digit());
+    if is_whole { text.to_owned() } else { serde_json::Value::from(text).to_string() }
 }
 
 /// Files may take long, and so does parsing 64 MiB: not on the threads of feeds.

@@ -3,10 +3,10 @@
 use std::borrow::Cow;
 
 use encoding_rs::{Encoding, UTF_8, WINDOWS_1252};
-use serde_json::value::{RawValue, to_raw_value};
+use serde_json::value::RawValue;
 use tenure_core::catalog::RowFormat;
 
-use super::{RowList, csv, within};
+use super::{ROWS_MAX, RowList, csv, elements, within, yaml};
 
 /// The rows of a text. `items` points to the list within it, and `item` to the row within each element.
 ///
@@ -15,21 +15,27 @@ use super::{RowList, csv, within};
 pub fn parse(bytes: &[u8], format: RowFormat, items: &str, item: &str) -> Result<RowList, String> {
     let text = decoded(bytes)?;
     let no_json = |error| format!("not JSON: {error}");
-    match format {
+    let rows = match format {
         RowFormat::Csv => csv::parse(&text),
         RowFormat::Ndjson => {
-            let values = serde_json::Deserializer::from_str(&text).into_iter();
+            let values = serde_json::Deserializer::from_str(&text).into_iter().take(ROWS_MAX + 1);
             match values.collect::<Result<Vec<&RawValue>, _>>().map_err(no_json)?.as_slice() {
                 [whole] if whole.get().starts_with('[') => of_array(whole, items, item),
                 elements => of_elements(elements, item),
             }
         }
         RowFormat::Json => {
-            let hint = |error| format!("{}; `format` may be ndjson, yaml or csv", no_json(error));
+            let hint = |error: serde_json::Error| {
+                let cause = yaml::cause_of_error(&text, error.line()).filter(|cause| !cause.contains("tab"));
+                format!("{}; {}", no_json(error), cause.unwrap_or("`format` may be ndjson, yaml or csv"))
+            };
             of_array(serde_json::from_str(&text).map_err(hint)?, items, item)
         }
-        RowFormat::Yaml => of_array(&yaml(&text)?, items, item),
-    }
+        RowFormat::Yaml => of_array(&yaml::to_json(&text)?, items, item),
+    };
+    let mut rows = rows?;
+    rows.format = Some(format);
+    Ok(rows)
 }
 
 /// The format that a file's ending or a media type names.
@@ -48,28 +54,34 @@ pub(super) fn format_of(name: &str) -> RowFormat {
 
 /// What a byte order mark says, else UTF-8, else what spreadsheets save on Windows.
 fn decoded(bytes: &[u8]) -> Result<Cow<'_, str>, String> {
-    // One stray byte must not change every other row's letters.
-    let is_utf8 = || bytes.utf8_chunks().any(|chunk| !chunk.valid().is_ascii());
-    let guessed = || (if is_utf8() { UTF_8 } else { WINDOWS_1252 }, 0);
+    let guessed = || (if is_utf8(bytes) { UTF_8 } else { WINDOWS_1252 }, 0);
     let (encoding, mark) = Encoding::for_bom(bytes).unwrap_or_else(guessed);
-    let text = encoding.decode_without_bom_handling_and_without_replacement(&bytes[mark..]);
-    text.filter(|text| !text.contains('\0')).ok_or_else(|| format!("not text in {}; save it as UTF-8", encoding.name()))
+    let (text, has_errors) = encoding.decode_without_bom_handling(&bytes[mark..]);
+    let line_of = |wrong: char| text.find(wrong).map(|at| 1 + csv::line_breaks(&text[..at]));
+    if let Some(line) = line_of('\0') {
+        return Err(format!("line {line} holds a NUL character; if the file is UTF-16, save it as UTF-8"));
+    }
+    match line_of(char::REPLACEMENT_CHARACTER).filter(|_| has_errors) {
+        Some(line) => {
+            Err(format!("line {line} is not {}, as the rest of the text is; save it as UTF-8", encoding.name()))
+        }
+        None => Ok(text),
+    }
 }
 
-fn yaml(text: &str) -> Result<Box<RawValue>, String> {
-    // The usual budget ends at some thousand rows. This one still keeps aliases from multiplying a short text.
-    let most = text.len() * 2 + 100_000;
-    let budget = serde_saphyr::budget! { max_nodes: most, max_events: most };
-    let options = serde_saphyr::options! { strict_booleans: true, with_snippet: false, budget: budget };
-    let value: serde_json::Value = serde_saphyr::from_str_with_options(text, options).map_err(|error| {
-        let place = error.location().map(|at| format!(" at line {} column {}", at.line(), at.column()));
-        format!("not one document of YAML{}", place.unwrap_or_default())
-    })?;
-    to_raw_value(&value).map_err(|error| error.to_string())
+/// True if all of it is UTF-8, or so much that one stray byte must not change every other row's letters.
+fn is_utf8(bytes: &[u8]) -> bool {
+    // In Windows-1252, a letter before a typographic mark, as in `ß“`, happens to be UTF-8 for a rare character.
+    let is_common = |c: char| matches!(c, '\u{a0}'..='\u{17f}' | '\u{2000}'..='\u{2bff}' | '\u{fe00}'..);
+    let has_evidence = |text: &str| {
+        text.chars().any(is_common)
+            || text.chars().zip(text.chars().skip(1)).any(|(one, next)| !one.is_ascii() && !next.is_ascii())
+    };
+    std::str::from_utf8(bytes).is_ok() || bytes.utf8_chunks().any(|chunk| has_evidence(chunk.valid()))
 }
 
 fn of_array(whole: &RawValue, items: &str, item: &str) -> Result<RowList, String> {
-    let elements = within(whole, items).and_then(|list| serde_json::from_str::<Vec<&RawValue>>(list.get()).ok());
+    let elements = within(whole, items).and_then(|list| elements(list.get(), ROWS_MAX));
     let place = if items.is_empty() { "the top" } else { items };
     of_elements(&elements.ok_or_else(|| format!("there is no list at {place}; `items` says where it is"))?, item)
 }
@@ -113,16 +125,82 @@ mod tests {
             ("{\"error\": \"MARKER\"}", RowFormat::Json, "no list at the top"),
             ("", RowFormat::Json, "not JSON"),
             ("{}\n{\"key\": \"MARKER", RowFormat::Ndjson, "line 2"),
-            ("- key: [MARKER", RowFormat::Yaml, "not one document of YAML at line"),
+            ("- key: [MARKER", RowFormat::Yaml, "not YAML at line"),
             ("id,key,port\n1,MARKER", RowFormat::Csv, "line 2 has 2 fields"),
             ("id,key\n1,MARKER,more", RowFormat::Csv, "line 2 has 3 fields"),
             ("id,key\n1,\"MARKER\n2,b\n", RowFormat::Csv, "quote"),
             ("id,key\n1,\"MARKER\n2,b\n3,\"c\n", RowFormat::Csv, "quote"),
             ("id,ID\n1,2", RowFormat::Csv, "columns 1 and 2"),
+            ("id,Ä,ä\n1,2,3", RowFormat::Csv, "columns 2 and 3"),
+            ("id,key\r\n1,a\r\n2,\"b\r\nb\"\r\n3,MARKER,c\r\n", RowFormat::Csv, "line 5 has 3 fields"),
+            ("id,key\n1,a\n2,\"MARKER\n", RowFormat::Csv, "line 3: a quote"),
+            ("Feeds of 2026\nid,key\n1,MARKER", RowFormat::Csv, "title"),
+            ("Feeds of 2026;\nid;key\n1;MARKER", RowFormat::Csv, "title"),
+            ("id,key\n1,MARKER\0", RowFormat::Csv, "line 2 holds a NUL"),
+            ("- id: 1\n\tkey: MARKER", RowFormat::Yaml, "tab"),
+            ("- id: 1\n  id: MARKER", RowFormat::Yaml, "line 2: a key is given twice"),
+            ("- id: 1\n---\n- id: MARKER", RowFormat::Yaml, "second YAML document"),
+            ("- id:\u{a0}1\n  key: MARKER", RowFormat::Yaml, "no-break space"),
+            ("// feeds\n[{\"key\": \"MARKER\"}]", RowFormat::Json, "comments"),
             ("a,b;c\n1,2;3", RowFormat::Csv, "sep="),
         ] {
             let error = rows(text.as_bytes(), format).unwrap_err();
             assert!(error.contains(why) && !error.contains("MARKER"), "{text}: {error}");
+        }
+    }
+
+    #[test]
+    fn values_are_the_same_in_every_format_and_stay_as_written() {
+        for (written, json) in [
+            ("007", r#""007""#),
+            ("1.10", r#""1.10""#),
+            ("+4917", r#""+4917""#),
+            ("0x1F", r#""0x1F""#),
+            ("12e4", r#""12e4""#),
+            ("True", r#""True""#),
+            ("12345678901234567890123", "12345678901234567890123"),
+            ("101.0", "101.0"),
+            (r#""101.0""#, r#""101.0""#),
+        ] {
+            let wanted = [format!(r#"{{"id":1,"v":{json}}}"#)];
+            assert_eq!(rows(format!("id,v\n1,{written}").as_bytes(), RowFormat::Csv).unwrap(), wanted);
+            assert_eq!(rows(format!("- {{ id: 1, v: {written} }}").as_bytes(), RowFormat::Yaml).unwrap(), wanted);
+        }
+    }
+
+    #[test]
+    fn quotes_are_read_as_people_type_them() {
+        for (text, name) in [
+            (&b"\"id\", \"name\"\n1, \"Acme, Inc\" "[..], "Acme, Inc"),
+            (b"id,name\n1,5\" disk", "5\" disk"),
+            (b"id\tname\n1\tThe \"Best\" Co", "The \"Best\" Co"),
+            (b"id\tname\n1\t\"Best\" Co", "\"Best\" Co"),
+            (b"id,name\n1,\"a \"\"b\"\"\"", "a \"b\""),
+            (b"id,name\n1,\x84Fu\xdf\x93", "„Fuß“"),
+        ] {
+            assert_eq!(rows(text, RowFormat::Csv).unwrap(), [serde_json::json!({ "id": 1, "name": name }).to_string()]);
+        }
+    }
+
+    #[test]
+    fn anchors_and_merge_keys_work_for_any_number_of_rows() {
+        let text = "- &base { id: 0, host: h }\n".to_owned() + &"- { <<: *base, id: 1 }\n".repeat(5_000);
+        let all = rows(text.as_bytes(), RowFormat::Yaml).unwrap();
+        assert_eq!((all.len(), &*all[5_000]), (5_001, r#"{"host":"h","id":1}"#));
+    }
+
+    #[test]
+    fn oversized_lists_are_refused() {
+        let bomb: String = (1..12).map(|n| format!("- &a{n} [{}]\n", format!("*a{},", n - 1).repeat(9))).collect();
+        for (text, format, why) in [
+            (format!("- &a0 {}\n{bomb}", "x".repeat(1000)), RowFormat::Yaml, "64 MiB"),
+            ("- 1\n".repeat(ROWS_MAX + 1), RowFormat::Yaml, "100000 rows"),
+            ("- ".repeat(100), RowFormat::Yaml, "nested"),
+            (format!("[{}1]", "1,".repeat(ROWS_MAX)), RowFormat::Json, "100000 rows"),
+            (format!("sep=,\n{}", ",".repeat(100_000)), RowFormat::Csv, "100000 fields"),
+        ] {
+            let error = rows(text.as_bytes(), format).unwrap_err();
+            assert!(error.contains(why), "{error}");
         }
     }
 

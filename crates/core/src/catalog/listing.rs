@@ -23,6 +23,10 @@ pub struct Listing {
     pub(super) bad: Vec<BadRow>,
     /// The flows of bad rows.
     pub(super) spoiled: BTreeSet<FlowId>,
+    /// For some rows, the id that an earlier release made of them.
+    pub former_ids: BTreeMap<FlowId, FlowId>,
+    /// What a person should know about the rows as a whole.
+    pub notices: Vec<String>,
 }
 
 impl Listing {
@@ -44,6 +48,30 @@ impl Listing {
     /// The documents of the good rows, in the order of their ids.
     pub fn documents(&self) -> impl Iterator<Item = &Document> {
         self.good.values().map(|document| &**document)
+    }
+
+    /// Gives rows their former ids where such a flow `is_running` and no other row has that id.
+    pub(super) fn keep_former_ids(&mut self, is_running: impl Fn(&FlowId) -> bool) {
+        let mut kept = Vec::new();
+        for (current, former) in std::mem::take(&mut self.former_ids) {
+            if !is_running(&former) || is_running(&current) || self.has(&former) {
+                continue;
+            }
+            match self.good.remove(&current) {
+                Some(document) => {
+                    drop(self.good.insert(former.clone(), Box::new(Document { id: former.clone(), ..*document })))
+                }
+                None => drop(self.spoiled.insert(former.clone())),
+            }
+            kept.push((current, former));
+        }
+        if let Some((current, former)) = kept.first() {
+            let others = if kept.len() > 1 { format!(" and {} more", kept.len() - 1) } else { String::new() };
+            self.notices.push(format!(
+                "release 0.2.0 misread the id of {former}{others}, which would now be {current}; such a flow keeps its id \
+                 and its position. To keep them in a rebuilt cluster, too, write the former value in quotes in its row"
+            ));
+        }
     }
 
     /// True if a row is for this flow, good or bad.

@@ -29,6 +29,9 @@ pub struct CatalogStatus {
     pub bad_rows: usize,
     /// The first of them.
     pub bad: Vec<BadRow>,
+    /// What a person should know about the rows as a whole.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notices: Vec<String>,
     /// Rows whose flows are still to be created.
     pub to_create: usize,
     /// Flows that are still to be changed.

@@ -23,11 +23,15 @@ pub struct Survey {
     pub missing: Vec<FlowId>,
     /// How many flows the catalog has.
     pub owned: usize,
+    /// What a person should know about the rows as a whole.
+    pub notices: Vec<String>,
 }
 
 impl Survey {
     /// Compares, for the catalog that is `owner`.
-    pub fn of(listing: Listing, owner: &Owner, adopt: bool, state: &ClusterState) -> Survey {
+    pub fn of(mut listing: Listing, owner: &Owner, adopt: bool, state: &ClusterState) -> Survey {
+        let is_own = |flow: &Flow| !flow.forget && foreign(flow, owner, adopt, state).is_none();
+        listing.keep_former_ids(|id| state.flows.get(id).is_some_and(|flow| is_own(&flow.value)));
         let owned = || state.flows.iter().filter(|(_, flow)| is_kept_by(&flow.value, owner)).map(|(id, _)| id);
         // A row without a readable id may be any flow's.
         let are_all_named = listing.bad.iter().all(|row| row.flow.is_some());
@@ -36,6 +40,7 @@ impl Survey {
             missing: owned().filter(|id| are_all_named && !listing.has(id)).cloned().collect(),
             owned: owned().count(),
             bad: listing.bad,
+            notices: listing.notices,
             ..Survey::default()
         };
         for (id, document) in listing.good {

@@ -102,8 +102,8 @@ struct Reader<'t>(&'t Node);
 /// A truth as databases and spreadsheets write it.
 pub(super) fn truth(text: &str) -> Option<bool> {
     match text.to_ascii_lowercase().as_str() {
-        "true" | "t" | "yes" | "y" | "1" => Some(true),
-        "false" | "f" | "no" | "n" | "0" => Some(false),
+        "true" | "t" | "yes" | "y" | "1" | "1.0" => Some(true),
+        "false" | "f" | "no" | "n" | "0" | "0.0" => Some(false),
         _ => None,
     }
 }
@@ -120,7 +120,7 @@ impl<'t> Reader<'t> {
             Value::Int(value) => visitor.visit_i64(*value),
             Value::Uint(value) => visitor.visit_u64(*value),
             Value::Float(value) => visitor.visit_f64(*value),
-            Value::Text(value) | Value::Untyped(value) => visitor.visit_str(value),
+            Value::Text(value) | Value::Untyped(value) | Value::Spelled(value, _) => visitor.visit_str(value),
             Value::List(items) => visitor.visit_seq(Items(items.iter())),
             Value::Map(entries) => visitor.visit_map(Entries { entries: entries.iter(), value: None }),
         }
@@ -132,7 +132,7 @@ impl<'t> Reader<'t> {
         let known: &[&str] = if trouble.message.ends_with("untagged enum Position") {
             &["at", "order", "session"]
         } else if trouble.message.ends_with("untagged enum Column") {
-            &["at", "type", "param"]
+            &["at", "type", "param", "date_order"]
         } else {
             return trouble;
         };
@@ -154,7 +154,10 @@ impl<'t> Reader<'t> {
                 Trouble { spot: Some(order.spot), message: "expected opaque or increasing".to_owned() }
             }
             (None, None) if entries.iter().any(|(key, _)| key.name == "param") => {
-                Trouble::new("give `at` or `param`, not both")
+                Trouble::new("give `at` or `param`, not both; a `param` takes only a `type`")
+            }
+            (None, None) if entries.iter().any(|(key, _)| key.name == "at") => {
+                Trouble::new("`date_order` is dmy or mdy")
             }
             (None, _) => Trouble::new("the key `at` is missing"),
         }
@@ -177,7 +180,17 @@ impl<'de> Deserializer<'de> for Reader<'_> {
     }
 
     fn deserialize_i64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Trouble> {
-        match self.untyped().and_then(|text| text.parse().ok()) {
+        if let Value::Spelled(_, number) = &self.0.value {
+            return Reader(number).deserialize_any(visitor);
+        }
+        let whole = |text: &str| {
+            text.split_once('.')
+                .filter(|(_, zeros)| zeros.bytes().all(|b| b == b'0'))
+                .map_or(text, |(it, _)| it)
+                .parse()
+                .ok()
+        };
+        match self.untyped().and_then(whole) {
             Some(number) => visitor.visit_i64(number),
             None => self.deserialize_any(visitor),
         }

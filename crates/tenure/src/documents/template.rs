@@ -1,11 +1,12 @@
 //! A catalog's template makes a flow document of a row. It is filled in value by value and never as text, so no row can
 //! add a key, and nothing needs quoting.
 
+mod former_id;
 mod place;
 mod row;
 mod slot;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::value::RawValue;
 use tenure_core::{
@@ -30,6 +31,8 @@ use super::{
 
 /// So much is told of what is wrong with a row, in bytes: it may quote a long value.
 const WHY_MAX: usize = 400;
+/// So many absent columns are named.
+const NOTICES_MAX: usize = 20;
 
 /// A template that is ready for rows.
 #[derive(Debug)]
@@ -92,10 +95,17 @@ impl Template {
 
     /// A column that `where` needs and none of these rows has: the list would seem empty, and nobody would know why.
     pub fn unknown_column(&self, rows: &[Box<RawValue>]) -> Option<&str> {
-        let is_known =
-            |column: &str| rows.iter().filter_map(|row| Row::of(row)).any(|row| !matches!(row.get(column), Ok(None)));
-        let needed = self.only.iter().filter(|(_, values)| !rows.is_empty() && !values.include(None));
-        needed.map(|(column, _)| column.as_str()).find(|column| !is_known(column))
+        let needed = self.only.iter().filter(|(_, values)| !values.include(None));
+        absent(needed.map(|(column, _)| column.as_str()).collect(), rows).pop_first()
+    }
+
+    /// What to say of the template's columns that no row has. A misspelt column would silently get its default.
+    pub fn notices(&self, rows: &[Box<RawValue>]) -> Vec<String> {
+        let columns = self.slots().flat_map(|(_, slot)| slot::columns(&slot.pieces)).collect();
+        let notice = |column| {
+            format!("no row has a value for the column {column}; check its spelling, and the names of the columns")
+        };
+        absent(columns, rows).into_iter().take(NOTICES_MAX).map(notice).collect()
     }
 
     /// The flow of the row with that number; none if `where` leaves the row out.
@@ -111,12 +121,20 @@ impl Template {
     }
 
     fn flow(&self, row: &Row<'_>) -> Result<Option<Document>, String> {
+        let mut unclear = None;
         for (column, values) in &self.only {
             let text = row.get(column)?.map(|cell| cell.text);
             let truth = text.as_deref().and_then(diagnosis::truth).map(|truth| truth.to_string());
-            if !values.include(text.as_deref()) && !truth.is_some_and(|truth| values.include(Some(&truth))) {
+            if values.include(text.as_deref()) || truth.as_ref().is_some_and(|truth| values.include(Some(truth))) {
+                continue;
+            }
+            if truth.is_some() || text.is_none_or(|text| text.is_empty()) || !values.are_truths() {
                 return Ok(None);
             }
+            unclear = Some(column);
+        }
+        if let Some(column) = unclear {
+            return Err(format!("{column} is neither true (t, yes, y, 1) nor false (f, no, n, 0)"));
         }
         let document = self.document(Some(row)).map_err(|problem| problem.to_string())?;
         let all = |problems: Vec<SpecProblem>| problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
@@ -191,6 +209,17 @@ impl Template {
         }
         number
     }
+}
+
+/// Those of the columns for which no row has a value; none if there are no rows.
+fn absent<'c>(mut columns: BTreeSet<&'c str>, rows: &[Box<RawValue>]) -> BTreeSet<&'c str> {
+    for row in rows.iter().filter_map(|row| Row::of(row)) {
+        columns.retain(|column| matches!(row.get(column), Ok(None)));
+        if columns.is_empty() {
+            break;
+        }
+    }
+    if rows.is_empty() { BTreeSet::new() } else { columns }
 }
 
 fn shape_of(scalar: &spec::Value, path: &[&str], secrets: &[String]) -> Result<Shape, String> {

@@ -5,6 +5,7 @@ use std::fmt;
 
 use serde::de::{Deserialize, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use serde_saphyr::{Location, Spanned};
+use tenure_connect::rows::cause_of_yaml_error;
 
 use super::{
     location::{Fault, LineColumn},
@@ -28,6 +29,8 @@ pub(crate) enum Value {
     Text(String),
     /// What a row has filled in: text, unless its key wants a number or a truth.
     Untyped(String),
+    /// A number that JSON would not write so, such as `007`: text as it was written, unless its key wants that number.
+    Spelled(String, Box<Node>),
     List(Vec<Node>),
     Map(Vec<(Key, Node)>),
 }
@@ -65,25 +68,47 @@ impl Node {
     }
 }
 
+/// Any text may have so many keys, values and collections once its aliases are expanded, and a long text more, ...
+const MIN_NODES: usize = 250_000;
+/// ... up to this many, which is a list of about 60,000 flows.
+const MAX_NODES: usize = 2_000_000;
+
 /// Reads one document's text.
 pub(crate) fn parse(piece: &Piece<'_>) -> Result<Node, Fault> {
-    let options = serde_saphyr::options! { strict_booleans: true, reject_unsupported_tags: true, with_snippet: false };
+    // Aliases may multiply a text, but only so far.
+    let most = (MIN_NODES + piece.text.len() * 4).min(MAX_NODES);
+    let budget = serde_saphyr::budget! {
+        max_nodes: most, max_events: 2 * most, max_aliases: most, max_anchors: most, max_merge_keys: most,
+        enforce_alias_anchor_ratio: false,
+    };
+    let alias_limits = serde_saphyr::alias_limits! { max_total_replayed_events: 2 * most };
+    let options = serde_saphyr::options! {
+        strict_booleans: true, reject_unsupported_tags: true, with_snippet: false, budget: budget, alias_limits: alias_limits,
+    };
     match serde_saphyr::from_str_with_options::<Spanned<Raw>>(piece.text, options) {
         Ok(raw) => Ok(Shift(piece).node(raw)),
         Err(error) => {
             let error = error.without_snippet();
             let spot = error.location().map_or_else(|| Shift(piece).start(), |at| Shift(piece).spot(&at, 1));
-            Err(Fault { spot, message: plain_words(&error.to_string()) })
+            let message = error.to_string();
+            let cause =
+                cause_of_yaml_error(piece.text, spot.line + 1 - piece.line).filter(|_| !message.contains("duplicate"));
+            Err(Fault { spot, message: plain_words(&message, cause) })
         }
     }
 }
 
 /// The parser's message without its place (said elsewhere) and without its programmer's hints.
-fn plain_words(message: &str) -> String {
+fn plain_words(message: &str, cause: Option<&str>) -> String {
     let message = message.rsplit_once(" at line ").map_or(message, |(m, _)| m);
     match message.strip_prefix("duplicate mapping key: ") {
         Some(rest) => format!("the key `{}` is given twice", rest.split_once(',').map_or(rest, |(key, _)| key)),
-        None => format!("malformed document: {message}"),
+        None if message.contains("budget breached") && !message.contains("Depth")
+            || message.contains("replay limit") =>
+        {
+            "the document is too large, or its aliases expand to too much; divide a list of flows with `---`".to_owned()
+        }
+        None => format!("malformed document: {message}{}", cause.map_or(String::new(), |cause| format!("; {cause}"))),
     }
 }
 
@@ -105,11 +130,28 @@ impl Shift<'_> {
         let width = usize::try_from(raw.referenced.span().len()).unwrap_or(1);
         let spot = self.spot(&raw.referenced, width);
         let value = match raw.value {
+            Raw::Single(value @ (Value::Int(_) | Value::Uint(_) | Value::Float(_))) => {
+                match self.spelling(&raw.defined) {
+                    Some(text) => Value::Spelled(text.to_owned(), Box::new(Node { spot, value })),
+                    None => value,
+                }
+            }
             Raw::Single(value) => value,
             Raw::List(items) => Value::List(items.into_iter().map(|item| self.node(item)).collect()),
             Raw::Map(entries) => Value::Map(entries.into_iter().map(|(k, v)| (self.key(k), self.node(v))).collect()),
         };
         Node { spot, value }
+    }
+
+    /// The text of the number at that place, if reading it as a number would change it.
+    fn spelling(&self, at: &Location) -> Option<&str> {
+        let start = usize::try_from(at.span().byte_offset()?).ok()?;
+        let text = self.0.text.get(start..start + usize::try_from(at.span().byte_len()?).ok()?)?;
+        let is_whole = text.bytes().all(|b| b.is_ascii_digit());
+        let survives =
+            serde_json::from_str::<serde_json::Number>(text).is_ok_and(|number| !(is_whole && number.is_f64()));
+        // With a tag or quotes, somebody has said that it is a number.
+        (!survives && text.starts_with(|c: char| c.is_ascii_digit() || "+-.".contains(c))).then_some(text)
     }
 
     fn key(&self, key: Spanned<String>) -> Key {

@@ -37,10 +37,15 @@ impl Lister {
         if let Some(column) = template.unknown_column(rows.rows()) {
             return Err(format!("no row has the column {column}, which `where` asks for"));
         }
-        let mut listing = Listing::default();
+        let (mut listing, format) = (Listing::default(), rows.format);
+        listing.notices = template.notices(rows.rows());
         for (row, number) in rows.into_iter().zip(1..) {
             if let Some(mut flow) = template.fill(number, &row) {
-                flow.iter_mut().for_each(|document| keyring.seal(document));
+                if let Ok(document) = &mut flow {
+                    keyring.seal(document);
+                }
+                let id = flow.as_ref().map_or_else(|bad| bad.flow.as_ref(), |document| Some(&document.id));
+                listing.former_ids.extend(id.and_then(|id| Some((id.clone(), template.former_id(&row, format, id)?))));
                 listing.add(flow);
             }
             if number % ROWS_AT_ONCE == 0 {

@@ -155,7 +155,7 @@ impl Reader {
         };
         self.error = survey.refusal();
         if self.error.is_some() {
-            return self.survey.bad = survey.bad;
+            return (self.survey.bad, self.survey.notices) = (survey.bad, survey.notices);
         }
         self.removals.read(now, &survey, document.removals);
         (self.survey, self.read_at) = (survey, Some(now));
@@ -177,6 +177,7 @@ impl Reader {
             rows: self.survey.rows,
             bad_rows: self.survey.bad.len(),
             bad: self.survey.bad.iter().take(NAMED_MAX).cloned().collect(),
+            notices: self.survey.notices.clone(),
             to_create: self.survey.new.len(),
             to_change: self.survey.changed.len(),
             missing: self.removals.missing(),

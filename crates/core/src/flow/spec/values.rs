@@ -29,6 +29,16 @@ pub enum Value {
 }
 
 impl Values {
+    /// True if it asks for `true` or `false`, and for nothing else but `null`.
+    pub fn are_truths(&self) -> bool {
+        let all = match self {
+            Values::One(value) => std::slice::from_ref(value),
+            Values::Any(values) => values,
+        };
+        let mut given = all.iter().filter(|value| **value != Value::Null).peekable();
+        given.peek().is_some() && given.all(|value| matches!(value, Value::Bool(_)))
+    }
+
     /// Whether a record's value will do: its text without quotes; none where there is nothing, or `null`.
     pub fn include(&self, found: Option<&str>) -> bool {
         match self {
@@ -47,7 +57,8 @@ impl Value {
             (Value::Text(value), Some(found)) => found == value,
             (Value::Number(value), Some(found)) => {
                 let as_float = || found.parse::<f64>().is_ok_and(|found| value.as_f64() == Some(found));
-                found == value.to_string() || (found.parse::<i128>().is_err() && as_float())
+                // Two long whole numbers may be the same float.
+                found == value.to_string() || ((value.is_f64() || found.parse::<i128>().is_err()) && as_float())
             }
         }
     }
@@ -68,6 +79,7 @@ mod tests {
             ("7", "7"),
             ("\"7\"", "7"),
             ("7", "7.0"),
+            ("5.0", "5"),
             ("true", "true"),
             ("[\"quote\", \"trade\"]", "trade"),
         ] {

@@ -69,6 +69,9 @@ pub struct CatalogView {
     pub spec: serde_json::Value,
     /// The first 1,000 bad rows.
     pub bad: Vec<BadRowView>,
+    /// What a person should know about the rows as a whole, such as a column that no row has.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notices: Vec<String>,
     /// The flows whose removal waits for a person.
     pub removals: Option<HeldView>,
     /// The flows of the last wave that do not run, if they hold further changes.
@@ -124,6 +127,9 @@ pub struct PreviewView {
     pub remove: Vec<String>,
     /// Every bad row.
     pub bad: Vec<BadRowView>,
+    /// What a person should know about the rows as a whole, such as a column that no row has.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notices: Vec<String>,
     /// The first three flows in full, without their secrets.
     pub samples: Vec<serde_json::Value>,
 }
@@ -179,6 +185,7 @@ impl CatalogView {
             line: CatalogLine::all(snapshot, now).into_iter().find(|line| line.name == name.as_str())?,
             spec: serde_json::to_value(document).unwrap_or_default(),
             bad: status.iter().flat_map(|status| &status.bad).map(BadRowView::from).collect(),
+            notices: status.map(|status| status.notices.clone()).unwrap_or_default(),
             removals: status.and_then(|status| status.held_removals.as_ref()).map(HeldView::from),
             failed_wave: status.and_then(|status| status.failed_wave.as_ref()).map(HeldView::from),
         })
@@ -206,6 +213,7 @@ impl From<CatalogPreview> for PreviewView {
             change: names(survey.changed.keys()),
             remove: names(&survey.missing),
             bad: survey.bad.iter().map(BadRowView::from).collect(),
+            notices: survey.notices,
             samples: samples.iter().map(|flow| serde_json::to_value(flow).unwrap_or_default()).collect(),
         }
     }

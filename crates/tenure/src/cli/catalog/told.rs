@@ -39,6 +39,7 @@ pub(super) fn one(view: &CatalogView) -> Result<(), Failure> {
         ("running", line.running.to_string()),
     ];
     facts.extend(line.error.iter().map(|why| ("error", format!("{}\nthe flows go on as they are", printable(why)))));
+    facts.extend(view.notices.iter().map(|notice| ("notice", notice.clone())));
     facts.extend(bad(&view.bad, NAMED));
     facts.extend(view.removals.iter().map(|held| {
         let what = format!("{} of {} flows have no row any more: {}", held.count, line.flows, some(&held.flows));
@@ -56,6 +57,7 @@ pub(super) fn preview(preview: &PreviewView) -> Result<(), Failure> {
     let lists = [("create", &preview.create), ("change", &preview.change), ("remove", &preview.remove)];
     let mut facts: Vec<_> = lists.iter().filter(|(_, it)| !it.is_empty()).map(|(verb, it)| (*verb, some(it))).collect();
     facts.extend(preview.samples.iter().map(|flow| ("flow", flow.to_string())));
+    facts.extend(preview.notices.iter().map(|notice| ("notice", notice.clone())));
     facts.extend(bad(&preview.bad, usize::MAX));
     show::facts(&facts)
 }

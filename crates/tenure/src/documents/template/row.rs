@@ -1,25 +1,32 @@
 //! One row of a list, and the values of its columns.
 
-use std::collections::BTreeMap;
+use std::{cell, collections::BTreeMap};
 
 use serde_json::value::RawValue;
-use tenure_connect::rows::within;
+use tenure_connect::rows::{folded, members, within};
+use tenure_core::flow::spec::DOCUMENT_MAX;
 
 /// The columns of a row, not yet parsed.
-pub(super) struct Row<'r>(BTreeMap<String, &'r RawValue>);
+pub(super) struct Row<'r> {
+    columns: BTreeMap<String, &'r RawValue>,
+    /// How many bytes of values were asked for. A template may use one long value many times.
+    used: cell::Cell<usize>,
+}
 
 /// The value of a column.
 pub(super) struct Cell {
-    /// A number is as it was written, so that no digit is lost.
+    /// As it was written, but a whole number is without `.0`.
     pub(super) text: String,
-    /// A number that other programs write in other ways, such as `7.50` or `1e21`.
-    pub(super) is_float: bool,
+    /// It is a whole number that was written with `.0`.
+    pub(super) had_point_zero: bool,
+    /// A number with an exponent, such as `1e21`, which has probably lost digits.
+    pub(super) has_exponent: bool,
 }
 
 impl<'r> Row<'r> {
     /// None if it is no object.
     pub(super) fn of(json: &'r RawValue) -> Option<Row<'r>> {
-        serde_json::from_str(json.get()).ok().map(Row)
+        members(json).map(|columns| Row { columns, used: 0.into() })
     }
 
     /// The value at `name` or `/name/pointer`; none if there is nothing, or null.
@@ -27,6 +34,11 @@ impl<'r> Row<'r> {
         let (name, pointer) = split(column);
         let Some(json) = self.column(&name)?.and_then(|value| within(value, pointer)) else { return Ok(None) };
         let json = json.get();
+        self.used.set(self.used.get() + json.len());
+        if self.used.get() > 8 * DOCUMENT_MAX {
+            return Err(format!("{column} makes the document longer than {} KiB", DOCUMENT_MAX >> 10));
+        }
+        let plain = |text| Cell { text, had_point_zero: false, has_exponent: false };
         let cell = match json.as_bytes().first() {
             Some(b'n') | None => return Ok(None),
             Some(b'{' | b'[') => {
@@ -34,13 +46,17 @@ impl<'r> Row<'r> {
             }
             Some(b'"') => {
                 let text = serde_json::from_str(json).map_err(|_| format!("{column} holds half a character"))?;
-                Cell { text, is_float: false }
+                plain(text)
             }
-            Some(b't' | b'f') => Cell { text: json.to_owned(), is_float: false },
+            Some(b't' | b'f') => plain(json.to_owned()),
             Some(_) => {
                 // Exports write a port as 9001.0. A double holds fifteen digits exactly.
                 let number = json.strip_suffix(".0").filter(|whole| whole.len() <= 15).unwrap_or(json);
-                Cell { text: number.to_owned(), is_float: number.contains(['.', 'e', 'E']) }
+                Cell {
+                    text: number.to_owned(),
+                    had_point_zero: number != json,
+                    has_exponent: number.contains(['e', 'E']),
+                }
             }
         };
         // With a line break a row could speak to the upstream in our name.
@@ -52,15 +68,19 @@ impl<'r> Row<'r> {
 
     /// Databases and spreadsheets change the case of names.
     fn column(&self, name: &str) -> Result<Option<&'r RawValue>, String> {
-        if let Some(value) = self.0.get(name) {
+        if let Some(value) = self.columns.get(name) {
             return Ok(Some(value));
         }
-        let mut alike = self.0.iter().filter(|(known, _)| known.eq_ignore_ascii_case(name));
+        let mut alike = self.columns.iter().filter(|(known, _)| is_same_name(known, name));
         match (alike.next(), alike.next()) {
             (Some((one, _)), Some((other, _))) => Err(format!("{name} may be the column {one} or {other}")),
             (found, _) => Ok(found.map(|(_, value)| *value)),
         }
     }
+}
+
+fn is_same_name(one: &str, other: &str) -> bool {
+    if one.is_ascii() && other.is_ascii() { one.eq_ignore_ascii_case(other) } else { folded(one) == folded(other) }
 }
 
 /// The column's name, and the pointer within its value.
@@ -73,5 +93,5 @@ fn split(column: &str) -> (String, &str) {
 /// True if `column` is `whole`, or lies within it.
 pub(super) fn is_within(column: &str, whole: &str) -> bool {
     let ((name, pointer), (whole_name, whole_pointer)) = (split(column), split(whole));
-    name.eq_ignore_ascii_case(&whole_name) && format!("{pointer}/").starts_with(&format!("{whole_pointer}/"))
+    is_same_name(&name, &whole_name) && format!("{pointer}/").starts_with(&format!("{whole_pointer}/"))
 }

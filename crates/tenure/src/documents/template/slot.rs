@@ -4,7 +4,7 @@ use tenure_connect::percent;
 
 use super::{
     place::{Place, check_connection},
-    row::Row,
+    row::{Cell, Row},
 };
 
 /// A part of such a value.
@@ -57,6 +57,17 @@ pub(super) fn columns(pieces: &[Piece]) -> impl Iterator<Item = &str> {
 impl Slot {
     /// The text for that row; none if its key is to be left out. Without a row, columns have their defaults, or samples.
     pub(super) fn fill(&self, row: Option<&Row<'_>>) -> Result<Option<String>, String> {
+        // A secret is no number.
+        let is_secret = self.is_secret;
+        self.fill_with(row, |cell| if is_secret && cell.had_point_zero { cell.text + ".0" } else { cell.text })
+    }
+
+    /// The same, with another text for each cell.
+    pub(super) fn fill_with(
+        &self,
+        row: Option<&Row<'_>>,
+        text_of: impl Fn(Cell) -> String,
+    ) -> Result<Option<String>, String> {
         let (mut filled, is_whole) = (String::new(), self.pieces.len() == 1);
         for piece in &self.pieces {
             let (name, default) = match piece {
@@ -67,13 +78,13 @@ impl Slot {
                 }
             };
             match (row.map(|row| row.get(name)).transpose()?.flatten(), default) {
-                (Some(cell), _) if cell.is_float && self.place == Place::Id => {
-                    return Err(format!("{name} is {}, and an id takes whole numbers and text only", cell.text));
+                (Some(cell), _) if cell.has_exponent && self.place == Place::Id => {
+                    return Err(format!("{name} is {}, and an id takes no number with an exponent", cell.text));
                 }
                 (Some(cell), _) if self.place == Place::Connection && !is_whole => {
-                    filled.push_str(&percent::component(&cell.text));
+                    filled.push_str(&percent::component(&text_of(cell)));
                 }
-                (Some(cell), _) => filled.push_str(&cell.text),
+                (Some(cell), _) => filled.push_str(&text_of(cell)),
                 (None, Some("null")) if is_whole => return Ok(row.is_none().then(|| self.sample.to_owned())),
                 (None, Some(default)) => filled.push_str(default),
                 (None, None) if row.is_none() => filled.push_str(if is_whole { self.sample } else { "1" }),

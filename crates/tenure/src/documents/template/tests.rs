@@ -75,8 +75,46 @@ fn where_knows_the_ways_in_which_truth_is_written() {
     let mut catalog = catalog(json!({}));
     catalog["where"] = json!({ "enabled": true });
     let is_taken = |enabled: &str| filled(&catalog, &format!(r#"{{"id": 1, "enabled": {enabled}}}"#)).is_some();
-    assert!(["true", "\"TRUE\"", "\"t\"", "1", "\"Yes\""].into_iter().all(is_taken));
-    assert!(!["false", "\"FALSE\"", "0", "null", "\"later\""].into_iter().any(is_taken));
+    assert!(["true", "\"TRUE\"", "\"t\"", "1", "1.0", "\"1.0\"", "\"Yes\""].into_iter().all(is_taken));
+    assert!(!["false", "\"FALSE\"", "0", "0.0", "null"].into_iter().any(is_taken));
+    let unclear = filled(&catalog, r#"{"id": 1, "enabled": "WAHR"}"#).unwrap().unwrap_err();
+    assert!(unclear.why.starts_with("enabled is neither true"), "{}", unclear.why);
+}
+
+fn template(keys: Value) -> Template {
+    Template::new(&Gathered::from_text("c.json", &catalog(keys).to_string()).catalogs[0].document).unwrap()
+}
+
+#[test]
+fn a_column_is_found_in_any_letter_case_and_one_that_no_row_has_is_named() {
+    let keys = json!({ "labels": { "a": "${änderung|x}", "b": "${nmae|x}" } });
+    let row = r#"{"id": 1, "ÄNDERUNG": "y", "name": "n", "host": "h", "port": 1, "key": "k"}"#;
+    assert_eq!(flow(keys.clone(), row)["labels"]["a"], "y");
+    let notices = template(keys).notices(&[serde_json::from_str(row).unwrap()]);
+    assert!(matches!(&notices[..], [only] if only.contains("column nmae;")), "{notices:?}");
+}
+
+#[test]
+fn the_id_that_release_0_2_0_made_of_a_row_is_known() {
+    use tenure_core::catalog::RowFormat::{Csv, Json, Yaml};
+    let template = template(json!({}));
+    for (text, format, current, former) in [
+        ("- id: 007", Yaml, "c.007", Some("c.7")),
+        ("- id: 0x1f", Yaml, "c.0x1f", Some("c.31")),
+        ("- id: 7", Yaml, "c.7", None),
+        ("id\n101.0", Csv, "c.101", Some("c.101.0")),
+        ("id\n007", Csv, "c.007", None),
+        (r#"[{"id": 101.0}]"#, Json, "c.101", None),
+    ] {
+        let rows = tenure_connect::rows::parse(text.as_bytes(), format, "", "").unwrap();
+        let id = template.fill(1, &rows.rows()[0]).unwrap().unwrap().id;
+        assert_eq!(id.as_str(), current);
+        assert_eq!(
+            template.former_id(&rows.rows()[0], rows.format, &id).as_ref().map(FlowId::as_str),
+            former,
+            "{text}"
+        );
+    }
 }
 
 #[test]

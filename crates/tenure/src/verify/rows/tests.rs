@@ -17,6 +17,8 @@ fn table(per: Option<&str>, flows: &[&str]) -> CheckedTable {
         about: "t /n".to_owned(),
         rises: true,
         resumes: true,
+        has_position: true,
+        skips: false,
     };
     CheckedTable {
         name: "t".into(),
@@ -255,9 +257,17 @@ fn a_feed_that_goes_back_is_a_note_where_positions_do_not_compare() {
 fn what_a_feed_without_a_position_sent_while_nobody_read_is_a_note() {
     let mut table = table(None, &["f"]);
     let known = &mut table.flows[0];
-    (known.position, known.rises, known.resumes) = (None, false, false);
+    (known.position, known.rises, known.resumes, known.has_position) = (None, false, false, false);
     let fences = [("f".to_owned(), Fence { position: None, ..fence("f", 1, 3) })].into();
     assert_eq!(weights(&judged(&table, &[1, 2, 5], &fences, kept(0, &[]))), [("hole", false)]);
+}
+
+#[test]
+fn rows_without_the_position_that_their_flow_names_are_a_violation() {
+    for position in [None, Some(String::new())] {
+        let fences = [("f".to_owned(), Fence { position, ..fence("f", 1, 3) })].into();
+        assert_eq!(weights(&judged(&table(None, &["f"]), &[1, 2], &fences, kept(0, &[]))), [("no_position", true)]);
+    }
 }
 
 #[test]

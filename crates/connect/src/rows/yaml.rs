@@ -1,0 +1,153 @@
+//! YAML as JSON, with every value as it was written. A YAML library would make 7 of `007` and 1.1 of `1.10`, so this
+//! works on the events of its parser.
+
+use std::collections::{BTreeMap, HashMap};
+
+use serde_json::value::RawValue;
+use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle, ScanError, StrInput};
+
+use super::{
+    COLUMNS_MAX, ROWS_MAX,
+    list::{check_length, too_many_rows},
+    unquoted_value,
+};
+
+/// Collections are read recursively.
+const MAX_DEPTH: usize = 64;
+
+/// The one document of a text, as JSON. Errors quote no value, because rows hold secrets.
+pub(super) fn to_json(text: &str) -> Result<Box<RawValue>, String> {
+    let mut reader = Reader { text, parser: Parser::new_from_str(text), line: 1, anchors: HashMap::new(), copied: 0 };
+    let mut json = None;
+    loop {
+        match reader.next()? {
+            Event::StreamEnd => break,
+            Event::StreamStart | Event::DocumentStart(..) | Event::DocumentEnd => (),
+            event => {
+                let line = reader.line;
+                let document = reader.value(event, 0)?;
+                if document != "null" && json.replace(document).is_some() {
+                    return Err(format!(
+                        "line {line}: a second YAML document follows `---`; the rows must be one list"
+                    ));
+                }
+            }
+        }
+    }
+    RawValue::from_string(json.unwrap_or_else(|| "null".to_owned())).map_err(|error| error.to_string())
+}
+
+/// The likely cause of a syntax error in or just before that line, if it is one that the parser does not name.
+pub fn cause_of_error(text: &str, line: usize) -> Option<&'static str> {
+    let near: Vec<&str> = text.lines().take(line).skip(line.saturating_sub(3)).collect();
+    let is_comment = |line: &str| line.trim_start().starts_with("//") || line.trim_start().starts_with("/*");
+    // The parser reports a tab at the value before it, so the next line counts, too.
+    let is_tabbed = |line: &str| line.trim_start_matches([' ', '-']).starts_with('\t');
+    if near.iter().any(|line| line.contains('\u{a0}')) {
+        Some("there is a no-break space (U+00A0) where YAML needs an ordinary space")
+    } else if text.lines().take(line).any(is_comment) {
+        Some("neither JSON nor YAML has `//` comments; remove it, or use `#` in YAML")
+    } else if near.into_iter().chain(text.lines().nth(line)).any(is_tabbed) {
+        Some("a tab is used for indentation; YAML needs spaces")
+    } else {
+        None
+    }
+}
+
+struct Reader<'t> {
+    text: &'t str,
+    parser: Parser<'t, StrInput<'t>>,
+    /// That of the latest event.
+    line: usize,
+    anchors: HashMap<usize, String>,
+    /// How many bytes anchors and aliases have copied, with which a short text could fill the memory.
+    copied: usize,
+}
+
+impl<'t> Reader<'t> {
+    fn next(&mut self) -> Result<Event<'t>, String> {
+        loop {
+            let Some(next) = self.parser.next() else { return Ok(Event::StreamEnd) };
+            let (event, span) = next.map_err(|error| self.syntax_error(&error))?;
+            self.line = span.start.line();
+            if !matches!(event, Event::Anchor(..)) {
+                return Ok(event);
+            }
+        }
+    }
+
+    fn syntax_error(&self, error: &ScanError) -> String {
+        let (line, column) = (error.marker().line(), error.marker().col() + 1);
+        let cause = cause_of_error(self.text, line).map_or_else(|| error.info(), str::to_owned);
+        format!("not YAML at line {line} column {column}: {cause}")
+    }
+
+    fn value(&mut self, event: Event<'t>, depth: usize) -> Result<String, String> {
+        if depth > MAX_DEPTH {
+            return Err(format!("line {}: the YAML is nested more than {MAX_DEPTH} deep", self.line));
+        }
+        let (anchor, json) = match event {
+            Event::Scalar(text, style, anchor, tag) => {
+                let is_plain = style == ScalarStyle::Plain && tag.is_none_or(|tag| tag.suffix() != "str");
+                let json = match &*text {
+                    "" | "~" | "null" | "Null" | "NULL" if is_plain => "null".to_owned(),
+                    text if is_plain => unquoted_value(text),
+                    text => serde_json::Value::from(text).to_string(),
+                };
+                (anchor, json)
+            }
+            Event::SequenceStart(_, anchor, _) => (anchor, self.sequence(depth)?),
+            Event::MappingStart(_, anchor, _) => (anchor, self.mapping(depth)?),
+            Event::Alias(anchor) if let Some(json) = self.anchors.get(&anchor) => {
+                self.copied += json.len();
+                return check_length(self.copied / 2).map(|()| json.clone());
+            }
+            _ => return Err(format!("line {}: an alias names no anchor that is complete before it", self.line)),
+        };
+        if anchor != 0 {
+            // What an entry of the table takes counts, too.
+            self.copied += json.len() + 64;
+            check_length(self.copied / 2)?;
+            self.anchors.insert(anchor, json.clone());
+        }
+        Ok(json)
+    }
+
+    fn sequence(&mut self, depth: usize) -> Result<String, String> {
+        let mut json = String::from("[");
+        for count in 0..=ROWS_MAX {
+            let event = self.next()?;
+            if matches!(event, Event::SequenceEnd) {
+                return Ok(json + "]");
+            }
+            json.extend([if count == 0 { "" } else { "," }, &self.value(event, depth + 1)?]);
+            check_length(json.len())?;
+        }
+        Err(too_many_rows())
+    }
+
+    fn mapping(&mut self, depth: usize) -> Result<String, String> {
+        let (mut own, mut merged) = (BTreeMap::new(), BTreeMap::new());
+        while own.len() + merged.len() <= COLUMNS_MAX {
+            let (key, style) = match self.next()? {
+                Event::MappingEnd => {
+                    merged.append(&mut own);
+                    return serde_json::to_string(&merged).map_err(|error| error.to_string());
+                }
+                Event::Scalar(key, style, ..) => (key.into_owned(), style),
+                _ => return Err(format!("line {}: a key is not a plain text", self.line)),
+            };
+            let (line, event) = (self.line, self.next()?);
+            let value = self.value(event, depth + 1)?;
+            if key == "<<" && style == ScalarStyle::Plain {
+                let list = if value.starts_with('[') { value } else { format!("[{value}]") };
+                let all: Vec<BTreeMap<String, Box<RawValue>>> =
+                    serde_json::from_str(&list).map_err(|_| format!("line {line}: `<<` takes mappings"))?;
+                all.into_iter().flatten().for_each(|(key, value)| _ = merged.entry(key).or_insert(value));
+            } else if own.insert(key, RawValue::from_string(value).map_err(|error| error.to_string())?).is_some() {
+                return Err(format!("line {line}: a key is given twice in one mapping"));
+            }
+        }
+        Err(format!("line {}: a mapping has more than {COLUMNS_MAX} keys", self.line))
+    }
+}
