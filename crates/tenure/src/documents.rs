@@ -16,13 +16,13 @@ pub(crate) mod tree;
 
 use std::{
     collections::HashMap,
-    fs,
-    io::{self, Read as _},
+    fs, io,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
 use serde::Serialize;
+use tenure_connect::{bounded, encoding, secret::CLUSTER_VARIABLE};
 use tenure_core::{
     catalog::CatalogDocument,
     flow::{
@@ -58,6 +58,11 @@ pub struct Gathered {
     /// Files of directories that were not read, because their names end differently.
     pub passed_over: Vec<PathBuf>,
 }
+
+/// The longest file of documents.
+const MAX_FILE_BYTES: usize = 128 * 1024 * 1024;
+/// The most JSON documents in one file or request.
+pub const MAX_DOCUMENTS: usize = 2_000_000;
 
 /// Endings of files that are read from a directory.
 const ENDINGS: [&str; 5] = ["yaml", "yml", "json", "ndjson", "jsonl"];
@@ -128,7 +133,12 @@ pub fn from_json(name: &str, line: usize, text: &str) -> Result<Spec, Vec<Mistak
     only(name, line, text, flow, "expected a flow, found a catalog; that is put to /v1/catalogs/NAME")
 }
 
-/// The same for a catalog.
+/// Reads a JSON document that has no mistake. It is much faster than finding out what is wrong with one.
+pub fn good_json(text: &str) -> Option<Spec> {
+    checked(serde_json::from_str(text).ok()?).ok()
+}
+
+/// Reads one JSON document of a catalog.
 ///
 /// # Errors
 /// Everything that is wrong with it.
@@ -160,10 +170,10 @@ fn only<T>(
 ///
 /// # Errors
 /// Malformed JSON. Nothing of it was used.
-pub fn cut_json(name: &str, text: &str) -> Result<Vec<(usize, String)>, Mistake> {
+pub fn cut_json<'t>(name: &str, text: &'t str) -> Result<Vec<(usize, &'t str)>, Mistake> {
     let (pieces, broken) = split::split_json(text);
     match broken {
-        None => Ok(pieces.iter().map(|p| (p.line, p.text.to_owned())).collect()),
+        None => Ok(pieces.iter().map(|p| (p.line, p.text)).collect()),
         Some((line, column, message)) => {
             Err(Mistake { place: TextLocation { file: name.into(), line, column }, message, shown: None, width: 1 })
         }
@@ -172,8 +182,8 @@ pub fn cut_json(name: &str, text: &str) -> Result<Vec<(usize, String)>, Mistake>
 
 fn texts(path: &str, passed_over: &mut Vec<PathBuf>) -> io::Result<Vec<(String, String)>> {
     if path == "-" {
-        let mut text = String::new();
-        io::stdin().read_to_string(&mut text).map_err(|e| named("standard input", &e))?;
+        let text =
+            bounded::read(io::stdin(), MAX_FILE_BYTES).and_then(as_text).map_err(|e| named("standard input", &e))?;
         return Ok(vec![("stdin".to_owned(), text)]);
     }
     let mut files = Vec::new();
@@ -191,9 +201,18 @@ fn texts(path: &str, passed_over: &mut Vec<PathBuf>) -> io::Result<Vec<(String, 
     }
     let read = |file: PathBuf| {
         let name = file.display().to_string();
-        fs::read_to_string(&file).map(|text| (name.clone(), text)).map_err(|e| named(&name, &e))
+        bounded::read_file(&file, MAX_FILE_BYTES)
+            .and_then(as_text)
+            .map(|text| (name.clone(), text))
+            .map_err(|e| named(&name, &e))
     };
     files.into_iter().map(read).collect()
+}
+
+fn as_text(bytes: Vec<u8>) -> io::Result<String> {
+    String::from_utf8(bytes).or_else(|error| {
+        encoding::text_of(error.as_bytes()).map(String::from).ok_or_else(|| io::ErrorKind::InvalidData.into())
+    })
 }
 
 /// All files there.
@@ -218,25 +237,27 @@ fn named(name: &str, error: &io::Error) -> io::Error {
 }
 
 fn read_piece(name: &Arc<str>, piece: &Piece<'_>) -> Result<Gathered, Vec<Mistake>> {
-    if piece.json
-        && let Ok(document) = serde_json::from_str::<Document>(piece.text)
-        && let Ok(spec) = checked(document)
-    {
+    if let Some(spec) = piece.json.then(|| good_json(piece.text)).flatten() {
         let place = TextLocation { file: name.clone(), line: piece.line, column: piece.column };
         return Ok(Gathered { found: vec![Found { spec, place }], ..Gathered::default() });
     }
-    let tree =
-        tree::parse(piece).map_err(|fault| told_by_json(name, piece).unwrap_or_else(|| vec![fault.at(name, piece)]))?;
+    let with_lines = |mut mistakes: Vec<Mistake>| {
+        location::show_lines(&mut mistakes, piece);
+        mistakes
+    };
+    let unreadable =
+        |fault: location::Fault| told_by_json(name, piece).unwrap_or_else(|| with_lines(vec![fault.at(name)]));
+    let tree = tree::parse(piece).map_err(unreadable)?;
     let mut all = Gathered::default();
     let mut mistakes = Vec::new();
     for node in tree.documents() {
         let read = match catalog::is_catalog(node) {
-            true => catalog::read_node(name, piece, node).map(|one| all.catalogs.push(one)),
-            false => read_node(name, piece, node).map(|one| all.found.push(one)),
+            true => catalog::read_node(name, node).map(|one| all.catalogs.push(one)),
+            false => read_node(name, node).map(|one| all.found.push(one)),
         };
         mistakes.extend(read.err().into_iter().flatten());
     }
-    if mistakes.is_empty() { Ok(all) } else { Err(mistakes) }
+    if mistakes.is_empty() { Ok(all) } else { Err(with_lines(mistakes)) }
 }
 
 /// What is wrong with a document that is JSON, but holds characters that YAML has no place for.
@@ -257,15 +278,15 @@ fn told_by_json(name: &Arc<str>, piece: &Piece<'_>) -> Option<Vec<Mistake>> {
     }
 }
 
-fn read_node(name: &Arc<str>, piece: &Piece<'_>, node: &Node) -> Result<Found, Vec<Mistake>> {
-    let document = diagnosis::read::<Document>(node).map_err(|fault| vec![fault.at(name, piece)])?;
-    let spec = checked(document).map_err(|problems| placed(name, piece, node, problems))?;
+fn read_node(name: &Arc<str>, node: &Node) -> Result<Found, Vec<Mistake>> {
+    let document = diagnosis::read::<Document>(node).map_err(|fault| vec![fault.at(name)])?;
+    let spec = checked(document).map_err(|problems| placed(name, node, problems))?;
     Ok(Found { spec, place: node.find("id").place(name) })
 }
 
-fn placed(name: &Arc<str>, piece: &Piece<'_>, node: &Node, problems: Vec<SpecProblem>) -> Vec<Mistake> {
+fn placed(name: &Arc<str>, node: &Node, problems: Vec<SpecProblem>) -> Vec<Mistake> {
     let fault = |problem: SpecProblem| location::Fault { spot: node.find(&problem.path), message: problem.to_string() };
-    problems.into_iter().map(|problem| fault(problem).at(name, piece)).collect()
+    problems.into_iter().map(|problem| fault(problem).at(name)).collect()
 }
 
 fn checked(document: Document) -> Result<Spec, Vec<SpecProblem>> {
@@ -275,14 +296,17 @@ fn checked(document: Document) -> Result<Spec, Vec<SpecProblem>> {
 
 /// What holds for any document that people give.
 fn storable(document: &(impl Serialize + HasSecrets)) -> Result<(), SpecProblem> {
+    let is_the_clusters = |secret: &Secret| matches!(secret, Secret::Env(name) if name == CLUSTER_VARIABLE);
     let length = serde_json::to_vec(document).map_or(0, |json| json.len());
     let message = if length > DOCUMENT_MAX {
         format!("the document is too long: {length} bytes as JSON; at most {DOCUMENT_MAX}")
+    } else if !document.has_secret(|secret| secret.is_sealed() || is_the_clusters(secret)) {
+        return Ok(());
     } else if document.has_secret(Secret::is_sealed) {
         // Else a caller could have a secret that they cannot read sent to an address of their own.
         "a `sealed` secret cannot be applied; give the secret itself as { value: SECRET }".to_owned()
     } else {
-        return Ok(());
+        format!("{CLUSTER_VARIABLE} is the cluster's secret, which flows and catalogs may not read")
     };
     Err(SpecProblem { path: String::new(), message })
 }

@@ -15,22 +15,28 @@ use tenure_core::{
     flow::{Spec, spec::DOCUMENT_MAX},
     id::FlowId,
 };
+use tokio::time::timeout;
 use utoipa::IntoParams;
 
 use super::{
-    BULK_MAX, Shared,
+    BODY_MAX, BULK_MAX, Shared,
     condition::IfMatch,
     flows::forecast,
     problem::{Problem, ProblemView},
     request::{self, Params},
     views::{ApplyView, OutcomeView},
 };
-use crate::documents;
+use crate::documents::{self, MAX_DOCUMENTS};
 
 /// How many flows are handed to the backend at a time.
 const CHUNK: usize = 512;
 /// The longest line: a document as long as allowed, with room for white space.
 const LINE_MAX: usize = 2 * DOCUMENT_MAX;
+/// Flows are handed over sooner when their documents have so many bytes.
+const CHUNK_BYTES: usize = 4 * 1024 * 1024;
+/// So many bad documents get an outcome, each with so many bytes of its mistakes. The rest are only counted.
+const MAX_NAMED_MISTAKES: usize = 1_000;
+const MAX_DETAIL_BYTES: usize = 4 * 1024;
 
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
@@ -54,8 +60,8 @@ pub(super) async fn apply(
 ) -> Result<Json<ApplyView>, Problem> {
     let only_if = IfMatch::of(&headers)?;
     let mut work = Work::new(&app, query.dry_run, only_if);
-    let arrival = Arrival::of(body);
-    let done = if is_ndjson(&headers) { lines(arrival, &mut work).await } else { whole(arrival, &mut work).await };
+    let done =
+        if is_ndjson(&headers) { lines(Arrival::of(body), &mut work).await } else { whole(body, &mut work).await };
     if let Err(problem) = done {
         return Err(work.after_all(problem));
     }
@@ -80,7 +86,8 @@ impl Arrival {
     }
 
     pub(super) async fn next(&mut self) -> Result<Option<axum::body::Bytes>, Problem> {
-        let Some(part) = self.stream.next().await else { return Ok(None) };
+        let next = timeout(request::BODY_TIMEOUT, self.stream.next()).await.map_err(|_| request::too_slow())?;
+        let Some(part) = next else { return Ok(None) };
         let part = part.map_err(|error| request::broken(&error))?;
         self.taken += part.len();
         if self.taken > BULK_MAX { Err(Problem::too_large(BULK_MAX)) } else { Ok(Some(part)) }
@@ -89,8 +96,9 @@ impl Arrival {
 
 async fn lines(mut arrival: Arrival, work: &mut Work<'_>) -> Result<(), Problem> {
     let mut rest: Vec<u8> = Vec::new();
-    let mut number = 0;
+    let (mut number, mut reserved) = (0, None);
     while let Some(part) = arrival.next().await? {
+        request::reserve(&mut reserved, arrival.taken.min(CHUNK_BYTES))?;
         let mut ends = part.split_inclusive(|b| *b == b'\n');
         for piece in &mut ends {
             rest.extend_from_slice(piece);
@@ -100,26 +108,21 @@ async fn lines(mut arrival: Arrival, work: &mut Work<'_>) -> Result<(), Problem>
             }
             if rest.last() == Some(&b'\n') {
                 number += 1;
-                work.take(number, request::text(&rest)?).await;
+                work.take(number, request::text(&rest)?).await?;
                 rest.clear();
             }
         }
     }
     if !rest.is_empty() {
-        work.take(number + 1, request::text(&rest)?).await;
+        work.take(number + 1, request::text(&rest)?).await?;
     }
     Ok(())
 }
 
-async fn whole(mut arrival: Arrival, work: &mut Work<'_>) -> Result<(), Problem> {
-    let mut all: Vec<u8> = Vec::new();
-    while let Some(part) = arrival.next().await? {
-        all.extend_from_slice(&part);
-    }
-    let pieces = documents::cut_json("body", request::text(&all)?).map_err(|m| Problem::bad_document(&[m]))?;
-    drop(all);
-    for (line, text) in pieces {
-        work.take(line, &text).await;
+async fn whole(body: Body, work: &mut Work<'_>) -> Result<(), Problem> {
+    let all = request::body_up_to(body, BULK_MAX).await?;
+    for (line, text) in documents::cut_json("body", request::text(&all)?).map_err(|m| Problem::bad_document(&[m]))? {
+        work.take(line, text).await?;
     }
     Ok(())
 }
@@ -131,6 +134,9 @@ struct Work<'a> {
     only_if: IfMatch,
     seen: HashSet<FlowId>,
     chunk: Vec<Spec>,
+    chunk_bytes: usize,
+    documents: usize,
+    mistakes: usize,
     done: ApplyView,
     unavailable: Option<String>,
 }
@@ -138,37 +144,71 @@ struct Work<'a> {
 impl<'a> Work<'a> {
     fn new(app: &'a Shared, dry_run: bool, only_if: IfMatch) -> Work<'a> {
         let done = ApplyView::default();
-        Work { app, dry_run, only_if, seen: HashSet::new(), chunk: Vec::new(), done, unavailable: None }
+        Work {
+            app,
+            dry_run,
+            only_if,
+            seen: HashSet::new(),
+            chunk: Vec::new(),
+            chunk_bytes: 0,
+            documents: 0,
+            mistakes: 0,
+            done,
+            unavailable: None,
+        }
     }
 
     /// Takes one document's text. Outcomes keep the order of the documents, so whatever waits is
     /// handed over before a refusal is noted.
-    async fn take(&mut self, line: usize, text: &str) {
+    async fn take(&mut self, line: usize, text: &str) -> Result<(), Problem> {
         if text.trim().is_empty() {
-            return;
+            return Ok(());
         }
-        match documents::from_json("body", line, text) {
+        self.documents += 1;
+        if self.documents > MAX_DOCUMENTS {
+            let detail = format!("the body has more than {MAX_DOCUMENTS} documents");
+            return Err(Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "body_too_large", detail));
+        }
+        // Feeds share this thread.
+        tokio::task::consume_budget().await;
+        let read = match text.len() {
+            ..=BODY_MAX if self.mistakes < MAX_NAMED_MISTAKES => documents::from_json("body", line, text)
+                .map_err(|mistakes| mistakes.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")),
+            ..=BODY_MAX => documents::good_json(text).ok_or_else(String::new),
+            length => Err(format!("line {line}: the document is too long: {length} bytes; at most {DOCUMENT_MAX}")),
+        };
+        match read {
             Ok(spec) if self.seen.insert(spec.id.clone()) => {
                 self.chunk.push(spec);
-                if self.chunk.len() == CHUNK {
+                self.chunk_bytes += text.len();
+                if self.chunk.len() == CHUNK || self.chunk_bytes >= CHUNK_BYTES {
                     self.flush().await;
                 }
             }
+            _ if self.mistakes >= MAX_NAMED_MISTAKES => self.done.failed += 1,
             Ok(spec) => {
-                self.flush().await;
-                let detail = format!("line {line}: the id is given twice in one call");
-                self.done.add(OutcomeView::failed(spec.id.as_str(), "given_twice", detail));
+                self.refuse(
+                    spec.id.as_str(),
+                    "given_twice",
+                    &format!("line {line}: the id is given twice in one call"),
+                )
+                .await;
             }
-            Err(mistakes) => {
-                self.flush().await;
-                let said: Vec<String> = mistakes.iter().map(ToString::to_string).collect();
-                self.done.add(OutcomeView::failed(id_of(text, line), "bad_document", said.join("\n")));
-            }
+            Err(detail) => self.refuse(&id_of(text, line), "bad_document", &detail).await,
         }
+        Ok(())
+    }
+
+    async fn refuse(&mut self, id: &str, code: &str, detail: &str) {
+        self.flush().await;
+        self.mistakes += 1;
+        let [id, detail] = [id, detail].map(|text| &text[..text.floor_char_boundary(MAX_DETAIL_BYTES)]);
+        self.done.add(OutcomeView::failed(id, code, detail));
     }
 
     async fn flush(&mut self) {
         let mut chunk = std::mem::take(&mut self.chunk);
+        self.chunk_bytes = 0;
         if chunk.is_empty() {
             return;
         }

@@ -1,14 +1,54 @@
 //! What handlers read of a request, refused in the API's own words.
 
+use std::time::Duration;
+
 use axum::{
     body::{Body, Bytes},
     extract::{self, FromRequestParts, Query},
     http::{StatusCode, request::Parts},
 };
+use futures_util::StreamExt as _;
 use serde::de::DeserializeOwned;
 use tenure_core::id::{FlowId, NodeName};
+use tokio::{
+    sync::{Semaphore, SemaphorePermit},
+    time::timeout,
+};
 
-use super::{BODY_MAX, problem::Problem};
+use super::{BODY_MAX, BULK_MAX, problem::Problem};
+
+/// A body has this long to arrive.
+pub(super) const BODY_TIMEOUT: Duration = Duration::from_secs(60);
+/// So much of a body is read whatever else is arriving.
+const FREE_BYTES: usize = 16 * 1024;
+
+/// The memory for the rest of all bodies that this process holds, but for those of `ingest`, which have their own. A
+/// permit is a byte.
+static BODY_MEMORY: Semaphore = Semaphore::const_new(2 * BULK_MAX + BULK_MAX / 2);
+
+/// A body keeps its memory reserved for as long as it exists.
+struct Reserved {
+    bytes: Vec<u8>,
+    permits: Option<SemaphorePermit<'static>>,
+}
+
+impl AsRef<[u8]> for Reserved {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+/// Reserves memory for a part of a body that has `length` bytes with it.
+pub(super) fn reserve(held: &mut Option<SemaphorePermit<'static>>, length: usize) -> Result<(), Problem> {
+    let needed = length.saturating_sub(FREE_BYTES + held.as_ref().map_or(0, SemaphorePermit::num_permits));
+    let busy = |_| Problem::not_now("busy", "too many large bodies are arriving; send it again");
+    let more = BODY_MEMORY.try_acquire_many(needed as u32).map_err(busy)?;
+    match held {
+        Some(held) => held.merge(more),
+        None => *held = Some(more),
+    }
+    Ok(())
+}
 
 /// A query string; a parameter that does not exist is refused.
 pub(super) struct Params<T>(pub(super) T);
@@ -51,7 +91,29 @@ pub(super) async fn body(body: Body) -> Result<Bytes, Problem> {
     body_up_to(body, BODY_MAX).await
 }
 
+/// A whole body of up to `limit` bytes.
 pub(super) async fn body_up_to(body: Body, limit: usize) -> Result<Bytes, Problem> {
+    let read = async {
+        let (mut parts, mut all) = (body.into_data_stream(), Reserved { bytes: Vec::new(), permits: None });
+        while let Some(part) = parts.next().await {
+            let part = part.map_err(|error| broken(&error))?;
+            if all.bytes.len() + part.len() > limit {
+                return Err(Problem::too_large(limit));
+            }
+            reserve(&mut all.permits, all.bytes.len() + part.len())?;
+            all.bytes.extend_from_slice(&part);
+        }
+        Ok(Bytes::from_owner(all))
+    };
+    timeout(BODY_TIMEOUT, read).await.map_err(|_| too_slow())?
+}
+
+pub(super) fn too_slow() -> Problem {
+    Problem::not_now("body_broken", "the body did not arrive within a minute; send smaller ones")
+}
+
+/// The same for a caller that has reserved the memory, and limits the time.
+pub(super) async fn unreserved_body(body: Body, limit: usize) -> Result<Bytes, Problem> {
     axum::body::to_bytes(body, limit).await.map_err(|error| {
         let too_long = std::error::Error::source(&error).is_some_and(|e| e.to_string().contains("length limit"));
         if too_long { Problem::too_large(limit) } else { broken(&error) }

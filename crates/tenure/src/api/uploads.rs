@@ -21,8 +21,6 @@ pub(super) const UPLOAD_MAX: usize = 16 * 1024 * 1024;
 const IN_ALL: usize = 16;
 const OF_ONE_FLOW: usize = 2;
 const ROOM_WITHIN: Duration = Duration::from_secs(5);
-/// A sender that hangs gives its room back.
-const SENT_WITHIN: Duration = Duration::from_secs(60);
 
 /// A permit is a byte.
 pub(super) struct Uploads {
@@ -59,9 +57,8 @@ impl Uploads {
         let Ok(Some(mut room)) = timeout(ROOM_WITHIN, self.room(flow, most as u32)).await else {
             return Err(Problem::not_now("busy", "too many large bodies are on their way; send it again"));
         };
-        let too_slow =
-            |_| Problem::not_now("body_broken", "the body did not arrive within a minute; send smaller ones");
-        let bytes = timeout(SENT_WITHIN, request::body_up_to(body, UPLOAD_MAX)).await.map_err(too_slow)??;
+        let read = timeout(request::BODY_TIMEOUT, request::unreserved_body(body, UPLOAD_MAX));
+        let bytes = read.await.map_err(|_| request::too_slow())??;
         room.iter_mut().for_each(|permit| drop(permit.split(permit.num_permits().saturating_sub(bytes.len()))));
         Ok(Bytes::from_owner(Upload { bytes, _room: room }))
     }

@@ -50,12 +50,25 @@ impl LineColumn {
 }
 
 impl Fault {
-    pub(crate) fn at(self, file: &Arc<str>, piece: &Piece<'_>) -> Mistake {
-        // Within a longer line (an array's elements) only the document itself is at hand; a line
-        // cut short would put the mark in the wrong place.
-        let shown = (piece.column == 1).then(|| piece.text.lines().nth(self.spot.line - piece.line)).flatten();
-        let place = self.spot.place(file);
-        Mistake { place, message: self.message, shown: shown.map(str::to_owned), width: self.spot.width }
+    pub(crate) fn at(self, file: &Arc<str>) -> Mistake {
+        Mistake { place: self.spot.place(file), message: self.message, shown: None, width: self.spot.width }
+    }
+}
+
+/// Gives the mistakes of a piece their lines, in one pass over its text.
+pub(super) fn show_lines(mistakes: &mut [Mistake], piece: &Piece<'_>) {
+    // Within a longer line (an array's elements) only the document itself is at hand; a line
+    // cut short would put the mark in the wrong place.
+    if piece.column != 1 {
+        return;
+    }
+    let mut in_order: Vec<&mut Mistake> = mistakes.iter_mut().collect();
+    in_order.sort_by_key(|mistake| mistake.place.line);
+    let mut lines = (piece.line..).zip(piece.text.lines()).peekable();
+    for mistake in in_order {
+        while lines.next_if(|(number, _)| *number < mistake.place.line).is_some() {}
+        let line = lines.peek().filter(|(number, line)| *number == mistake.place.line && line.len() <= 4 * SHOWN_MAX);
+        mistake.shown = line.map(|(_, line)| (*line).to_owned());
     }
 }
 

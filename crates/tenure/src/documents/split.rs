@@ -1,6 +1,9 @@
 //! Cuts a text into documents, so that one that is wrong does not hide the others.
 
 use serde_json::value::RawValue;
+use tenure_connect::rows::elements;
+
+use super::MAX_DOCUMENTS;
 
 /// One document's text (or one YAML text that is a list of documents), and where it begins.
 #[derive(Clone, Copy, Debug)]
@@ -66,10 +69,16 @@ pub(crate) fn split_json(text: &str) -> (Vec<Piece<'_>>, Option<SplitError>) {
             }
         };
         let parts = if raw.starts_with('[') {
-            serde_json::from_str::<Vec<&RawValue>>(raw).unwrap_or_default().into_iter().map(RawValue::get).collect()
+            elements(raw, MAX_DOCUMENTS).unwrap_or_default().into_iter().map(RawValue::get).collect()
         } else {
             vec![raw]
         };
+        if pieces.len() + parts.len() > MAX_DOCUMENTS {
+            return (
+                Vec::new(),
+                Some((cursor.line, cursor.column, format!("there are more than {MAX_DOCUMENTS} documents"))),
+            );
+        }
         pieces.extend(parts.into_iter().map(|part| cursor.piece(part)));
     }
     (pieces, None)

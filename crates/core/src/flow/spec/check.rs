@@ -5,7 +5,8 @@ mod source;
 mod sql_type;
 
 use super::{
-    Codec, Document, FRESHNESS_MIN, MAX_POINTER_PARTS, Ndjson, Placement, Span, Spec, SpecProblem, WEIGHT_MAX, WHERE_MAX, around,
+    Codec, Document, FRESHNESS_MIN, MAX_POINTER_PARTS, Ndjson, Placement, Span, Spec, SpecProblem, WEIGHT_MAX,
+    WHERE_MAX, around,
 };
 use crate::flow::promise::{Fencing, OnLeaseLoss, promise, stops_on_lease_loss};
 
@@ -107,12 +108,18 @@ impl Document {
     }
 }
 
+/// Further problems of one document are not named.
+const MAX_PROBLEMS: usize = 100;
+
+/// The problems so far, and how many placeholders were met.
 #[derive(Default)]
-struct Complaints(Vec<SpecProblem>);
+struct Complaints(Vec<SpecProblem>, usize);
 
 impl Complaints {
     fn add(&mut self, path: impl Into<String>, message: impl Into<String>) {
-        self.0.push(SpecProblem { path: path.into(), message: message.into() });
+        if self.0.len() < MAX_PROBLEMS {
+            self.0.push(SpecProblem { path: path.into(), message: message.into() });
+        }
     }
 }
 

@@ -16,7 +16,7 @@ pub struct ApplyView {
     pub unchanged: u64,
     /// How many were refused.
     pub failed: u64,
-    /// One per flow, in their order.
+    /// One per flow, in their order. Bad documents after the first 1,000 are only counted in `failed`.
     pub outcomes: Vec<OutcomeView>,
 }
 

@@ -4,8 +4,14 @@ use std::collections::BTreeMap;
 
 use super::{Complaints, check_pointer};
 use crate::flow::spec::{
-    Codec, Document, EVERY_MIN, Hello, Keepalive, Source, SourceKind, Span, Step, Subprotocols, Talk, Text, leading, placeholders,
+    Codec, Document, EVERY_MIN, Hello, Keepalive, Source, SourceKind, Span, Step, Subprotocols, Talk, Text, leading,
+    placeholders,
 };
+
+/// Each placeholder copies a parameter, which may be long, into what is sent.
+const MAX_PLACEHOLDERS: usize = 500;
+/// Each of these copies a part of the upstream's message.
+const MAX_ANSWER_POINTERS: usize = 8;
 
 impl Document {
     pub(super) fn check_source(&self, wrong: &mut Complaints) {
@@ -61,7 +67,8 @@ impl Document {
                 self.check_headers("source.http", &http.headers, wrong);
                 http.every.into_iter().for_each(|every| check_every("source.http.every".to_owned(), every, wrong));
                 if let Some(timeout) = http.response_timeout.filter(|it| !(1..=3600).contains(&it.0.as_secs())) {
-                    wrong.add("source.http.response_timeout", format!("{timeout} is out of range; it must be 1s to 1h"));
+                    wrong
+                        .add("source.http.response_timeout", format!("{timeout} is out of range; it must be 1s to 1h"));
                 }
             }
             SourceKind::Ingest(_) => (),
@@ -116,6 +123,12 @@ impl Document {
             let path = format!("{source}.answers.{at}");
             check_pointer(&path, &answer.to.at, wrong);
             self.check_template(&path, answer.send.as_deref().unwrap_or_default(), wrong);
+            if answer.send.as_ref().is_some_and(|send| send.matches("{/").count() > MAX_ANSWER_POINTERS) {
+                wrong.add(
+                    &path,
+                    format!("takes more than {MAX_ANSWER_POINTERS} values from the message that it answers"),
+                );
+            }
             if matches!(self.codec, Codec::Lines(_)) {
                 wrong.add(&path, "needs records that are JSON: use the codec ndjson");
             }
@@ -152,9 +165,13 @@ impl Document {
 
     fn check_template(&self, path: &str, template: &str, wrong: &mut Complaints) {
         for name in placeholders(template) {
+            wrong.1 += 1;
+            if wrong.1 > MAX_PLACEHOLDERS {
+                return wrong.add(path, format!("the flow has more than {MAX_PLACEHOLDERS} placeholders"));
+            }
             let is_session = name == "session" && self.codec.position().is_some_and(|it| it.session().is_some());
             if name != "position" && !is_session && !self.params.contains_key(name) {
-                let known: Vec<&str> = self.params.keys().map(String::as_str).collect();
+                let known: Vec<&str> = self.params.keys().map(String::as_str).take(50).collect();
                 wrong.add(
                     path,
                     format!("{{{name}}} is neither {{position}} nor a parameter; params has [{}]", known.join(", ")),
