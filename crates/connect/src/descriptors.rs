@@ -97,6 +97,12 @@ pub(crate) fn room_for(files: u64) -> Result<Room, Reason> {
     Err(Reason::new(Code::Paced, detail))
 }
 
+/// How many connections one port keeps open. A node has up to three ports, and its flows need files, too.
+pub fn connections_per_port() -> usize {
+    const MOST: u64 = 10_000;
+    getrlimit(Resource::Nofile).current.map_or(MOST, |limit| (limit / 4).clamp(8, MOST)) as usize
+}
+
 /// Whether what was just opened is a call's to keep. The last ones are the store's alone: without it
 /// the node would end.
 pub fn may_keep(call: &impl AsFd) -> bool {

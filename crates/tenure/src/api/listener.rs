@@ -18,6 +18,7 @@ use tokio::{
     time::{Instant, Sleep, sleep_until},
 };
 
+use super::connections::{Connections, Slot};
 use crate::identity::{
     Caller, Identity, Stream, TlsGate,
     transport::{self, speaks_tls},
@@ -26,10 +27,14 @@ use crate::identity::{
 /// A connection on which nothing has moved for so long is closed, at the earliest. Clients drop what they
 /// keep for their next call sooner.
 const IDLE: Duration = Duration::from_secs(300);
+/// The head of a connection's first request has to arrive within this time, and this many bytes.
+const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
+const MAX_HEAD_BYTES: usize = 128 * 1024;
 
 /// Takes calls.
 pub(super) struct Listener {
     gate: TlsGate,
+    connections: Connections,
     patience: Duration,
 }
 
@@ -51,14 +56,12 @@ impl Listener {
     /// `longest` is how long a call may be silent because it is being answered. With an identity callers may speak TLS.
     pub(super) fn on(port: TcpListener, longest: Duration, identity: Option<Arc<Identity>>) -> io::Result<Listener> {
         let gate = TlsGate::keep(port, move |stream| meet(stream, identity.clone()))?;
-        Ok(Listener { gate, patience: IDLE.max(longest * 2) })
+        let connections = Connections::up_to(descriptors::connections_per_port());
+        Ok(Listener { gate, connections, patience: IDLE.max(longest * 2) })
     }
 }
 
 async fn meet(stream: TcpStream, identity: Option<Arc<Identity>>) -> io::Result<(Box<dyn Stream>, bool)> {
-    if !descriptors::may_keep(&stream) {
-        return Err(io::Error::other("this process may not open more files"));
-    }
     match identity {
         Some(identity) if speaks_tls(&stream).await? => {
             let server = Arc::clone(&identity.now().ends.api);
@@ -77,11 +80,13 @@ impl serve::Listener for Listener {
     type Addr = Way;
 
     async fn accept(&mut self) -> (Call<Box<dyn Stream>>, Way) {
-        match self.gate.next().await {
-            Some(Caller { stream, from, protected }) => (Call::new(stream, self.patience), Way { from, protected }),
-            // Only a runtime that ends closes the gate.
-            None => std::future::pending().await,
+        while let Some(Caller { stream, from, protected, is_short_of_files }) = self.gate.next().await {
+            if let Some(slot) = self.connections.admit(is_short_of_files) {
+                return (Call::new(stream, slot, self.patience), Way { from, protected });
+            }
         }
+        // Only a runtime that ends closes the gate.
+        std::future::pending().await
     }
 
     fn local_addr(&self) -> io::Result<Way> {
@@ -89,48 +94,74 @@ impl serve::Listener for Listener {
     }
 }
 
-/// A connection that ends when nothing moves on it.
+/// A connection that ends when nothing moves on it, or when its port needs its place.
 pub(super) struct Call<S> {
     stream: S,
+    slot: Arc<Slot>,
     patience: Duration,
-    moved: Instant,
+    opened: Instant,
+    /// How many bytes of the first request's head have arrived, and whether they end with a line.
+    head: (usize, bool),
     look: Pin<Box<Sleep>>,
 }
 
 impl<S> Call<S> {
-    fn new(stream: S, patience: Duration) -> Call<S> {
-        let moved = Instant::now();
-        Call { stream, patience, moved, look: Box::pin(sleep_until(moved + patience)) }
+    fn new(stream: S, slot: Arc<Slot>, patience: Duration) -> Call<S> {
+        let opened = Instant::now();
+        let look = Box::pin(sleep_until(opened + patience.min(HEAD_TIMEOUT)));
+        Call { stream, slot, patience, opened, head: (0, false), look }
     }
 
-    fn poll_idle(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        loop {
+    /// Looks for the empty line that ends a head. The preface of HTTP/2 has one, too.
+    fn read_head(&mut self, bytes: &[u8]) -> io::Result<()> {
+        let (length, ends_line) = &mut self.head;
+        for byte in bytes.iter().filter(|byte| **byte != b'\r') {
+            if std::mem::replace(ends_line, *byte == b'\n') && *byte == b'\n' {
+                self.slot.set_asked();
+                return Ok(());
+            }
+        }
+        *length += bytes.len();
+        if *length > MAX_HEAD_BYTES { Err(io::Error::other("the head of the request is too long")) } else { Ok(()) }
+    }
+
+    /// What to do when the stream has to wait: ready with an error once the connection is to be closed.
+    fn poll_idle<T>(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
+        while !self.slot.is_evicted(cx) {
             ready!(self.look.as_mut().poll(cx));
-            let end = self.moved + self.patience;
+            let end = if self.slot.has_asked() { self.slot.moved() + self.patience } else { self.opened };
             if Instant::now() >= end {
-                return Poll::Ready(());
+                break;
             }
             self.look.as_mut().reset(end);
         }
+        Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
+    }
+
+    fn wrote(&mut self, written: Poll<io::Result<usize>>, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        if written.is_pending() {
+            return self.poll_idle(cx);
+        }
+        self.slot.touch();
+        written
     }
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for Call<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        if let Poll::Ready(read) = Pin::new(&mut self.stream).poll_read(cx, into) {
-            self.moved = Instant::now();
-            return Poll::Ready(read);
+        let before = into.filled().len();
+        if Pin::new(&mut self.stream).poll_read(cx, into)?.is_pending() {
+            return self.poll_idle(cx);
         }
-        ready!(self.poll_idle(cx));
-        Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
+        self.slot.touch();
+        Poll::Ready(if self.slot.has_asked() { Ok(()) } else { self.read_head(&into.filled()[before..]) })
     }
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for Call<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let written = ready!(Pin::new(&mut self.stream).poll_write(cx, bytes));
-        self.moved = Instant::now();
-        Poll::Ready(written)
+        let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
+        self.wrote(written, cx)
     }
 
     fn poll_write_vectored(
@@ -138,9 +169,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Call<S> {
         cx: &mut Context<'_>,
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let written = ready!(Pin::new(&mut self.stream).poll_write_vectored(cx, parts));
-        self.moved = Instant::now();
-        Poll::Ready(written)
+        let written = Pin::new(&mut self.stream).poll_write_vectored(cx, parts);
+        self.wrote(written, cx)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -169,7 +199,8 @@ mod tests {
     async fn a_connection_that_says_nothing_ends_and_one_that_does_stays() {
         let patience = Duration::from_secs(1);
         let (near, mut far) = duplex(64);
-        let mut call = Call::new(near, patience);
+        let mut call = Call::new(near, Connections::up_to(1).admit(false).unwrap(), patience);
+        call.read_head(b"GET / HTTP/1.1\r\n\r\n").unwrap();
         let began = Instant::now();
         while began.elapsed() < patience * 3 / 2 {
             // Answers count as well as questions.
@@ -182,5 +213,19 @@ mod tests {
         }
         let ended = timeout(patience * 20, call.read_u8()).await.expect("it ends");
         assert_eq!(ended.unwrap_err().kind(), io::ErrorKind::TimedOut);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_head_that_trickles_in_ends_after_ten_seconds() {
+        let (near, mut far) = duplex(64);
+        let (mut call, began) = (Call::new(near, Connections::up_to(1).admit(false).unwrap(), IDLE), Instant::now());
+        tokio::spawn(async move {
+            while far.write_all(b"x").await.is_ok() {
+                tokio::time::sleep(Duration::from_secs(3)).await;
+            }
+        });
+        let ended = timeout(IDLE, call.read_to_end(&mut Vec::new())).await.expect("it ends");
+        assert_eq!(ended.unwrap_err().kind(), io::ErrorKind::TimedOut);
+        assert_eq!(began.elapsed().as_secs(), 10);
     }
 }

@@ -7,6 +7,7 @@ mod catalogs;
 mod cluster;
 mod dashboard;
 pub mod condition;
+mod connections;
 pub mod backend;
 pub mod director;
 pub mod dps;

@@ -1,19 +1,22 @@
 //! A port whose callers first say who they are, each beside the others.
 
-use std::{io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{collections::VecDeque, io, net::SocketAddr, sync::Arc, time::Duration};
 
+use tenure_connect::descriptors;
 use tenure_store_embedded::Stream;
 use tokio::{
     net::{TcpListener, TcpStream},
     sync::{Semaphore, mpsc},
-    task::JoinHandle,
-    time::{sleep, timeout},
+    task::{AbortHandle, JoinHandle},
+    time::{Instant, sleep, timeout, timeout_at},
 };
 use tracing::{debug, warn};
 
 /// A caller shows who it is within this, and so many do at a time: one that is silent must not shut out all.
 const HANDSHAKE: Duration = Duration::from_secs(5);
 const HANDSHAKES: usize = 256;
+/// When all places are taken, the oldest caller loses its place once it has had this long.
+const HANDSHAKE_WHEN_FULL: Duration = Duration::from_millis(250);
 /// How long the system has to recover when it gives no connection.
 const PAUSE: Duration = Duration::from_millis(100);
 
@@ -25,6 +28,8 @@ pub struct Caller {
     pub from: SocketAddr,
     /// Whether it is protected by TLS.
     pub protected: bool,
+    /// It has taken one of the last files that this process may open.
+    pub is_short_of_files: bool,
 }
 
 /// Gives out callers that have been met.
@@ -67,8 +72,17 @@ where
     M: Fn(TcpStream) -> F,
     F: Future<Output = io::Result<(Box<dyn Stream>, bool)>> + Send + 'static,
 {
-    let places = Arc::new(Semaphore::new(HANDSHAKES));
-    while let Ok(place) = Arc::clone(&places).acquire_owned().await {
+    let places = Arc::new(Semaphore::new(HANDSHAKES.min(descriptors::connections_per_port() / 2)));
+    let mut meetings: VecDeque<(Instant, AbortHandle)> = VecDeque::new();
+    loop {
+        meetings.retain(|(_, meeting)| !meeting.is_finished());
+        let oldest = meetings.front().map_or_else(Instant::now, |(since, _)| *since);
+        let Ok(Ok(place)) = timeout_at(oldest + HANDSHAKE_WHEN_FULL, Arc::clone(&places).acquire_owned()).await else {
+            meetings.pop_front().into_iter().for_each(|(_, meeting)| meeting.abort());
+            // The place is free once that task has been dropped.
+            drop(timeout(PAUSE, places.acquire()).await);
+            continue;
+        };
         let (stream, from) = match port.accept().await {
             Ok(caller) => caller,
             Err(error) => {
@@ -77,15 +91,19 @@ where
                 continue;
             }
         };
+        let is_short_of_files = !descriptors::may_keep(&stream);
         let (meeting, met) = (meet(stream), met.clone());
-        tokio::spawn(async move {
+        let task = tokio::spawn(async move {
             let _place = place;
             match timeout(HANDSHAKE, meeting).await {
                 // Nobody is there any more only if the port is closed.
-                Ok(Ok((stream, protected))) => drop(met.send(Caller { stream, from, protected }).await),
+                Ok(Ok((stream, protected))) => {
+                    drop(met.send(Caller { stream, from, protected, is_short_of_files }).await)
+                }
                 Ok(Err(error)) => debug!(%from, "a caller is refused: {error}"),
                 Err(_) => debug!(%from, "a caller did not say who it is"),
             }
         });
+        meetings.push_back((Instant::now(), task.abort_handle()));
     }
 }
