@@ -1,5 +1,6 @@
 //! One flow's body: its transcripts, its sources, and whole attempts with real sockets and files.
 
+mod accounting;
 mod connectors;
 mod conversation;
 mod model;

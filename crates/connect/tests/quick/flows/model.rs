@@ -42,6 +42,7 @@ struct Model {
     log: Log,
     fences: BTreeMap<FlowId, Fence>,
     rows: Vec<String>,
+    rejected: Vec<String>,
     /// True if writes wait for [`ModelSink::answer`].
     held: bool,
     waiting: VecDeque<Waiting>,
@@ -79,6 +80,20 @@ impl ModelSink {
 
     pub(crate) fn rows(&self) -> Vec<String> {
         self.0.lock().unwrap().rows.clone()
+    }
+
+    /// The text of each rejected record.
+    pub(crate) fn rejected(&self) -> Vec<String> {
+        self.0.lock().unwrap().rejected.clone()
+    }
+
+    /// Forgets the writes that wait, as if their node had died.
+    pub(crate) fn drop_waiting(&self) {
+        self.0.lock().unwrap().waiting.clear();
+    }
+
+    pub(crate) fn position(&self, flow: &FlowId) -> Option<Position> {
+        self.0.lock().unwrap().fences.get(flow)?.position.clone()
     }
 
     pub(crate) fn waiting(&self) -> usize {
@@ -144,6 +159,7 @@ impl Model {
         fence.seq = seq;
         fence.position = batch.position.or(fence.position.take());
         self.rows.extend(batch.rows.iter().map(shown));
+        self.rejected.extend(batch.rejected.iter().map(|record| String::from_utf8_lossy(&record.raw).into_owned()));
         Written::Settled { rows: batch.rows.len() as u64, rejected: batch.rejected.len() as u64 }
     }
 }

@@ -208,6 +208,11 @@ impl Stage {
     }
 
     pub(crate) fn with_sink(spec: Arc<Spec>, grant: Grant, log: Log, sink: ModelSink) -> Stage {
+        Stage::on_node(spec, grant, log, sink, MemoryBudget::default())
+    }
+
+    /// Attempts that share `memory` run on the same node.
+    pub(crate) fn on_node(spec: Arc<Spec>, grant: Grant, log: Log, sink: ModelSink, memory: MemoryBudget) -> Stage {
         let script = Script::default();
         let opens = Arc::new(Opens { log: log.clone(), script: script.clone(), never: AtomicBool::new(false) });
         let (clock, stop, gauge) = (Arc::new(Clock::default()), StopSignal::new(), Arc::new(Gauge::default()));
@@ -218,7 +223,7 @@ impl Stage {
             sink: Arc::new(sink.clone()),
             opener: opens.clone(),
             world: clock.clone(),
-            memory: MemoryBudget::default(),
+            memory,
             stop: stop.clone(),
             gauge: gauge.clone(),
             on_phase: Arc::new(move |phase| heard.say(format!("{phase:?}"))),

@@ -1,0 +1,219 @@
+//! Every record is accounted for: received = stored + rejected + filtered + true repeats + in flight.
+//!
+//! Each seed draws a flow, a feed, the borders of its chunks, and a series of attempts that end with a broken
+//! connection, a failed write or the death of the node. The real pipeline runs them against a model of the sink.
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    ops::Range,
+    sync::{Arc, atomic::Ordering},
+};
+
+use tenure_connect::memory::MemoryBudget;
+use tenure_core::{
+    flow::{OnLeaseLoss::RideThrough, Spec},
+    moment::Dice,
+};
+use tenure_testbed::size::size;
+
+use self::feed::{Feed, Kind, Record, Shape};
+use super::{
+    model::{Log, ModelSink},
+    stage::{Does, Stage},
+};
+use crate::support::grant;
+
+mod feed;
+
+/// How an attempt ends.
+#[derive(Clone, Copy, PartialEq, Debug)]
+enum Ending {
+    /// The connection breaks, and everything that was read is written.
+    Break,
+    /// A write fails, perhaps after it was committed.
+    FailedWrite,
+    /// The node dies, and the next attempt runs on another one.
+    Death,
+}
+
+/// One seed's run.
+struct Case {
+    dice: Dice,
+    spec: Arc<Spec>,
+    feed: Feed,
+    sink: ModelSink,
+    node: MemoryBudget,
+    /// The messages before this one were sent in an attempt that wrote everything.
+    confirmed: usize,
+    /// The record that never reaches the pipeline, although it counts as received.
+    stolen: Option<usize>,
+    totals: Totals,
+}
+
+/// What became of the records of many runs.
+#[derive(Clone, Copy, Default, Debug)]
+struct Totals {
+    received: u64,
+    stored: u64,
+    rejected: u64,
+    filtered: u64,
+    repeats: u64,
+    in_flight: u64,
+}
+
+impl Case {
+    fn run(seed: u64, specs: &mut HashMap<Shape, Arc<Spec>>, steals: bool, totals: Totals) -> Result<Totals, String> {
+        let mut dice = Dice::from_seed(seed);
+        let shape = Shape::draw(&mut dice);
+        let spec = Arc::clone(specs.entry(shape).or_insert_with(|| shape.spec()));
+        let (feed, sink) = (Feed::draw(shape, &mut dice), ModelSink::new(Log::default()));
+        let stolen = steals.then(|| dice.below(feed.messages.len() as u64) as usize);
+        let mut case = Case { dice, spec, feed, sink, node: MemoryBudget::default(), confirmed: 0, stolen, totals };
+        let attempts = 1 + case.dice.below(5);
+        for attempt in 1..=attempts {
+            case.attempt(attempt, attempt == attempts)
+                .map_err(|error| format!("seed {seed}, {shape:?}, attempt {attempt}: {error}"))?;
+        }
+        Ok(case.totals)
+    }
+
+    fn attempt(&mut self, number: u64, is_last: bool) -> Result<(), String> {
+        let (spec, grant) = (Arc::clone(&self.spec), grant(RideThrough, number));
+        let position = self.sink.position(&grant.flow);
+        let mut stage = Stage::on_node(spec, grant, Log::default(), self.sink.clone(), self.node.clone());
+        // Each stage has its own clock, and a node remembers when the previous attempt ended.
+        stage.clock.step(number * 100_000);
+        let start = self.feed.resumes_at(position.as_ref().map(|it| &*it.0), self.confirmed, &mut self.dice);
+        let mut end = self.feed.messages.len();
+        let mut ending = Ending::Break;
+        if !is_last {
+            end = start + self.dice.below((end - start + 1) as u64) as usize;
+            ending = [Ending::Break, Ending::FailedWrite, Ending::Death][self.dice.below(3) as usize];
+        }
+        let (kept_before, rows_before) = (self.kept(), self.sink.rows().len());
+        self.sink.hold(true);
+        self.send(&mut stage, start..end);
+        let has_written_all = self.end(&mut stage, ending);
+        if has_written_all {
+            self.confirmed = self.confirmed.max(end);
+        }
+
+        let received: Vec<&Record> = self.feed.messages[start..end].iter().flatten().collect();
+        let gauge = &stage.gauge;
+        let [stored, rejected, filtered, repeats] =
+            [&gauge.settled, &gauge.rejected, &gauge.unwanted, &gauge.repeated].map(|it| it.load(Ordering::Relaxed));
+        let in_flight = (received.len() as u64).checked_sub(stored + rejected + filtered + repeats);
+        let Some(in_flight) = in_flight.filter(|in_flight| *in_flight == 0 || !has_written_all) else {
+            return Err(format!(
+                "received {}, but stored {stored}, rejected {rejected}, filtered {filtered}, repeats {repeats}",
+                received.len()
+            ));
+        };
+        if has_written_all {
+            self.audit(&received, &kept_before, rows_before + stored as usize, filtered)?;
+        }
+        let totals = &mut self.totals;
+        totals.received += received.len() as u64;
+        totals.stored += stored;
+        totals.rejected += rejected;
+        totals.filtered += filtered;
+        totals.repeats += repeats;
+        totals.in_flight += in_flight;
+        Ok(())
+    }
+
+    /// Sends messages while the sink answers and the clock moves at random.
+    fn send(&mut self, stage: &mut Stage, messages: Range<usize>) {
+        let texts = messages.filter(|at| Some(*at) != self.stolen).map(|at| self.feed.text(at).into_bytes());
+        let mut acts = Vec::new();
+        if self.feed.shape.has_messages() {
+            acts.extend(texts.map(Does::SendsMessage));
+        } else {
+            let mut bytes: Vec<u8> = texts.flatten().collect();
+            while !bytes.is_empty() {
+                let size = (1 + self.dice.below(120) as usize).min(bytes.len());
+                acts.push(Does::Sends(bytes.drain(..size).collect()));
+            }
+        }
+        assert_eq!(stage.run(), None);
+        for act in acts {
+            stage.script.then(act);
+            match self.dice.below(4) {
+                0 if self.sink.waiting() > 0 => assert!(self.sink.answer()),
+                1 => stage.clock.step(100),
+                _ => (),
+            }
+            assert_eq!(stage.run(), None);
+        }
+    }
+
+    /// True if everything that was read has been written.
+    fn end(&mut self, stage: &mut Stage, ending: Ending) -> bool {
+        if ending == Ending::Death {
+            self.node = MemoryBudget::default();
+            if self.sink.waiting() > 0 && self.dice.below(2) == 0 {
+                self.sink.answer();
+            }
+            self.sink.drop_waiting();
+            return false;
+        }
+        if ending == Ending::FailedWrite && self.sink.waiting() > 0 {
+            self.sink.fail(self.dice.below(2) == 0);
+            assert!(stage.run().is_some());
+            return false;
+        }
+        stage.script.then(Does::Breaks);
+        while stage.run().is_none() {
+            assert!(self.sink.answer());
+        }
+        true
+    }
+
+    /// Checks record by record, so that errors cannot cancel each other out in the counters.
+    fn audit(&self, received: &[&Record], before: &BTreeSet<u64>, rows: usize, filtered: u64) -> Result<(), String> {
+        let (kept, stored) = (self.kept(), self.sink.rows());
+        if let Some(lost) = received.iter().find(|it| it.kind != Kind::Filtered && !kept.contains(&it.id)) {
+            return Err(format!("{lost:?} is neither stored nor rejected"));
+        }
+        if received.iter().filter(|record| record.kind == Kind::Filtered).count() as u64 != filtered {
+            return Err(format!("{filtered} records are counted as filtered"));
+        }
+        if stored.len() != rows {
+            return Err(format!("the sink has {} rows, and {rows} are counted", stored.len()));
+        }
+        let stored_ids: BTreeSet<u64> = stored.iter().map(|row| feed::id_in(row)).collect();
+        if self.feed.shape.stores_once() && stored_ids.len() != stored.len() {
+            return Err("a record is stored twice".to_owned());
+        }
+        let is_owed = |record: &&&Record| record.kind == Kind::Good && !before.contains(&record.id);
+        match received.iter().filter(is_owed).find(|record| !stored_ids.contains(&record.id)) {
+            Some(record) if self.feed.is_in_order => Err(format!("{record:?} is rejected without a cause")),
+            _ => Ok(()),
+        }
+    }
+
+    /// The records that the sink has, as rows or as rejected.
+    fn kept(&self) -> BTreeSet<u64> {
+        self.sink.rows().iter().chain(&self.sink.rejected()).map(|text| feed::id_in(text)).collect()
+    }
+}
+
+#[test]
+fn every_record_is_accounted_for() {
+    let cases = size(1_000, 100_000) as u64;
+    let (mut specs, mut totals) = (HashMap::new(), Totals::default());
+    for seed in 0..cases {
+        totals = Case::run(seed, &mut specs, false, totals).unwrap_or_else(|error| panic!("{error}"));
+    }
+    println!("{cases} cases, {} kinds of flow: {totals:?}", specs.len());
+    let Totals { stored, rejected, filtered, repeats, in_flight, .. } = totals;
+    assert!([stored, rejected, filtered, repeats, in_flight].iter().all(|count| *count > 0), "{totals:?}");
+}
+
+#[test]
+fn a_dropped_record_is_noticed() {
+    let mut specs = HashMap::new();
+    let noticed = (0..100).filter(|seed| Case::run(*seed, &mut specs, true, Totals::default()).is_err()).count();
+    // It goes unnoticed only if it was in flight when an attempt ended, and the upstream never sent it again.
+    assert!(noticed >= 70, "noticed in {noticed} of 100 cases");
+}

@@ -1,0 +1,167 @@
+//! Random flows, and random feeds for them.
+
+use std::sync::Arc;
+
+use serde_json::json;
+use tenure_core::{flow::Spec, moment::Dice};
+
+use crate::support::spec;
+
+const MAX_LINE: usize = 200;
+
+/// A kind of flow.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub(super) struct Shape {
+    source: &'static str,
+    codec: &'static str,
+    order: &'static str,
+    sink: &'static str,
+}
+
+impl Shape {
+    pub(super) fn draw(dice: &mut Dice) -> Shape {
+        let mut pick = |all: &[&'static str]| all[dice.below(all.len() as u64) as usize];
+        let codec = pick(&["ndjson", "ndjson", "each", "each", "lines"]);
+        Shape {
+            source: pick(&["tcp", "websocket", "http", "ingest"]),
+            codec,
+            order: if codec == "lines" { "none" } else { pick(&["increasing", "increasing", "opaque", "none"]) },
+            sink: pick(&["sqlite", "postgres", "http", "stdout"]),
+        }
+    }
+
+    pub(super) fn spec(self) -> Arc<Spec> {
+        let source = match self.source {
+            "tcp" => json!({"address": "feed:1"}),
+            "websocket" => json!({"url": "ws://feed/"}),
+            "http" => json!({"url": "http://feed/", "every": "1s"}),
+            _ => json!({"token": {"env": "TOKEN"}}),
+        };
+        let mut codec = json!({"ndjson": {"max_line": MAX_LINE, "where": {"/type": "trade"}}});
+        if self.order != "none" {
+            codec["ndjson"]["position"] = json!({"at": "/seq", "order": self.order});
+        }
+        match self.codec {
+            "each" => codec["ndjson"]["each"] = json!("/data"),
+            "lines" => codec = json!({"lines": {"max_line": MAX_LINE}}),
+            _ => (),
+        }
+        let sink = match self.sink {
+            "sqlite" => json!({"path": "x", "table": "t", "columns": {"record": ""}}),
+            "postgres" => json!({"url": {"env": "PG_URL"}, "table": "t", "columns": {"record": ""}}),
+            "http" => json!({"url": "http://receiver/"}),
+            _ => json!({}),
+        };
+        spec(
+            &json!({"id": "f", "source": {self.source: source}, "codec": codec, "sink": {self.sink: sink}}).to_string(),
+        )
+    }
+
+    /// True if the source delivers whole messages, and false for a stream of bytes.
+    pub(super) fn has_messages(self) -> bool {
+        matches!(self.source, "websocket" | "ingest")
+    }
+
+    /// True if no replay may double a row.
+    pub(super) fn stores_once(self) -> bool {
+        self.order == "increasing" && matches!(self.sink, "sqlite" | "postgres")
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Kind {
+    Good,
+    Filtered,
+    /// Its position is neither a text nor a number.
+    Unreadable,
+    Oversized,
+}
+
+#[derive(Debug)]
+pub(super) struct Record {
+    /// Unique in its feed, unlike the position.
+    pub(super) id: u64,
+    pub(super) kind: Kind,
+    position: String,
+}
+
+/// The log of an upstream.
+pub(super) struct Feed {
+    pub(super) shape: Shape,
+    pub(super) messages: Vec<Vec<Record>>,
+    /// Every position is above the one before.
+    pub(super) is_in_order: bool,
+    line_end: &'static str,
+}
+
+impl Feed {
+    pub(super) fn draw(shape: Shape, dice: &mut Dice) -> Feed {
+        let (is_in_order, spelling) = (dice.below(3) == 0, dice.below(3));
+        // A few feeds outlast the history of fingerprints.
+        let length = if dice.below(50) == 0 { 200 } else { 1 + dice.below(20) };
+        let (mut id, mut highest) = (0, 5);
+        let mut record = |dice: &mut Dice| {
+            id += 1;
+            let number = match dice.below(6) {
+                0 if !is_in_order => highest,
+                1 if !is_in_order => highest - 1 - dice.below(5),
+                _ => {
+                    highest += 1 + dice.below(2);
+                    highest
+                }
+            };
+            let position = match spelling {
+                0 => number.to_string(),
+                1 => format!("\"{number}-g1\""),
+                _ => format!(
+                    "\"2026-01-01T00:{:02}:{:02}{}Z\"",
+                    number / 120,
+                    number / 2 % 60,
+                    ["", ".5"][number as usize % 2]
+                ),
+            };
+            let kind = match dice.below(12) {
+                0 => Kind::Oversized,
+                1 if shape.order != "none" => Kind::Unreadable,
+                2 | 3 if shape.codec != "lines" => Kind::Filtered,
+                _ => Kind::Good,
+            };
+            Record { id, kind, position }
+        };
+        let mut message = |dice: &mut Dice| {
+            let records = if shape.codec == "each" { 1 + dice.below(4) } else { 1 };
+            (0..records).map(|_| record(dice)).collect()
+        };
+        let messages = (0..length).map(|_| message(dice)).collect();
+        Feed { shape, messages, is_in_order, line_end: ["\n", "\r\n"][dice.below(2) as usize] }
+    }
+
+    /// The message at which a new connection starts. A feed with positions replays from the first message with the
+    /// stored one, or from further back. Any other sender repeats what was not `confirmed`.
+    pub(super) fn resumes_at(&self, position: Option<&str>, confirmed: usize, dice: &mut Dice) -> usize {
+        let has_it = |record: &Record| Some(record.position.trim_matches('"')) == position;
+        let start = match self.messages.iter().position(|message| message.iter().any(has_it)) {
+            Some(at) if self.shape.source != "ingest" => at,
+            _ => confirmed,
+        };
+        if dice.below(2) == 0 { start } else { dice.below(start as u64 + 1) as usize }
+    }
+
+    pub(super) fn text(&self, message: usize) -> String {
+        let records = self.messages[message].iter().map(|Record { id, kind, position }| {
+            let position = if *kind == Kind::Unreadable { "{}" } else { position };
+            let name = if *kind == Kind::Filtered { "heartbeat" } else { "trade" };
+            let padding = "x".repeat(if *kind == Kind::Oversized { MAX_LINE } else { 0 });
+            format!(r#"{{"id":{id},"seq":{position},"type":"{name}","padding":"{padding}"}}"#)
+        });
+        let records = records.collect::<Vec<_>>().join(",");
+        let text = if self.shape.codec == "each" { format!(r#"{{"data":[{records}]}}"#) } else { records };
+        text + self.line_end
+    }
+}
+
+/// The id of the record in a row, or in a rejected record.
+pub(super) fn id_in(text: &str) -> u64 {
+    let id = text.strip_prefix(r#"{"id":"#).and_then(|rest| rest.split(',').next()?.parse().ok());
+    id.unwrap_or_else(|| panic!("not a record of the feed: {text}"))
+}
