@@ -16,6 +16,7 @@ mod founded_anew;
 mod freeze;
 mod hosts;
 mod http_source;
+mod inputs;
 mod journal;
 mod power_loss;
 mod quorum_loss;

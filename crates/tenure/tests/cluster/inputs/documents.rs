@@ -1,0 +1,69 @@
+//! What `check` accepts and refuses.
+
+use serde_json::{Value, json};
+
+use super::{
+    node::{Node, flow, ingest, records},
+    upstream::Upstream,
+};
+
+async fn check(name: &str, text: impl ToString) -> (i32, String) {
+    let node = Node::start().await;
+    node.write(name, text.to_string());
+    node.cli(&format!("check {name}"))
+}
+
+pub(super) async fn assert_refused(document: &Value, cause: &str) {
+    let (code, output) = check("flow.json", document).await;
+    assert!(code != 0 && output.contains(cause), "{output:.500}");
+}
+
+#[tokio::test]
+async fn plain_lines_have_no_fields() {
+    let mut document = flow(ingest(), json!({}), json!({ "lat": "/lat" }));
+    document["codec"] = json!({ "lines": {} });
+    assert_refused(&document, "would always be NULL").await;
+}
+
+#[tokio::test]
+async fn a_type_carries_no_other_sql() {
+    for sql in ["text, extra int", "int) inherits (other"] {
+        let columns = json!({ "a": { "at": "/a", "type": sql } });
+        assert_refused(&flow(ingest(), json!({}), columns), "is not a type name").await;
+    }
+}
+
+#[tokio::test]
+async fn tenures_own_tables_are_refused_in_capitals() {
+    let mut document = flow(ingest(), json!({}), json!({}));
+    document["sink"]["sqlite"]["table"] = json!("TENURE_FLOW_FENCE");
+    assert_refused(&document, "Tenure's own").await;
+}
+
+#[tokio::test]
+async fn thousands_of_flows_may_share_anchors() {
+    let first =
+        "- { id: a, source: &s { tcp: { address: 'h:1' } }, codec: &c { lines: {} }, sink: &k { stdout: {} } }\n";
+    let others: String = (0..15_000).map(|n| format!("- {{ id: a{n}, source: *s, codec: *c, sink: *k }}\n")).collect();
+    let (code, output) = check("flows.yaml", first.to_owned() + &others).await;
+    assert_eq!(code, 0, "{output:.500}");
+}
+
+#[tokio::test]
+async fn an_ipv6_address_may_name_its_interface() {
+    let upstream = Upstream::start_at("[::1]:0", |mut client| client.send(records([1])).wait());
+    let source = json!({ "tcp": { "address": format!("[::1%lo]:{}", upstream.address.port()) } });
+    let node = Node::running(&flow(source, json!({}), json!({ "seq": "/seq" }))).await;
+    assert_eq!(node.rows("seq", 1).await, ["1"]);
+}
+
+#[tokio::test]
+async fn explain_finds_the_position_in_a_header() {
+    let node = Node::start().await;
+    for (kind, url) in [("http", "http://h/"), ("websocket", "ws://h/")] {
+        let source = json!({ kind: { "url": url, "headers": { "x-from": "{position|0}" } } });
+        node.write("flow.json", flow(source, json!({ "position": "/seq" }), json!({})).to_string());
+        let (_, output) = node.cli("explain flow.json");
+        assert!(output.contains("exactly once") && !output.contains("is not told"), "{output}");
+    }
+}

@@ -1,0 +1,91 @@
+//! The details of HTTP sources and event streams.
+
+use std::{thread::sleep, time::Duration};
+
+use serde_json::{Value, json};
+
+use super::{
+    node::{Node, flow, records},
+    upstream::{Upstream, header},
+};
+
+const EVENTS: &str = "HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\n\r\n";
+
+fn polled(upstream: &Upstream, columns: Value) -> Value {
+    flow(json!({ "http": { "url": upstream.url("http"), "every": "1s" } }), json!({}), columns)
+}
+
+fn events(upstream: &Upstream) -> Value {
+    let source = json!({ "http": { "url": upstream.url("http"), "events": true } });
+    flow(source, json!({ "position": "/id" }), json!({ "data": "/data" }))
+}
+
+#[tokio::test]
+async fn a_long_poll_needs_a_response_timeout_and_the_reason_says_so() {
+    let upstream = Upstream::start(|mut client| {
+        client.request();
+        sleep(Duration::from_secs(12));
+        client.respond("200 OK", records([1]));
+    });
+    let mut document = polled(&upstream, json!({ "seq": "/seq" }));
+    let without = Node::running(&document).await;
+    document["source"]["http"]["response_timeout"] = json!("40s");
+    assert_eq!(Node::running(&document).await.rows("seq", 1).await[0], "1");
+    without.reports("connected, but no response within 10s").await;
+}
+
+#[tokio::test]
+async fn an_id_without_data_moves_the_position_and_an_empty_one_clears_it() {
+    let upstream = Upstream::start(|mut client| {
+        client.request();
+        match client.number {
+            0 => drop(client.send(EVENTS).send("id: 100\n\n")),
+            1 => drop(client.send(EVENTS).send("id\ndata: a\n\n")),
+            _ => client.send(EVENTS).wait(),
+        }
+    });
+    let node = Node::running(&events(&upstream)).await;
+    node.until("the third request", async || upstream.requests().len() >= 3).await;
+    let requests = upstream.requests();
+    let ids: Vec<_> = requests.iter().map(|head| header(head, "last-event-id")).collect();
+    assert_eq!(ids, [None, Some("100"), None]);
+}
+
+#[tokio::test]
+async fn the_retry_of_an_event_stream_outlives_its_connection() {
+    let upstream = Upstream::start(|mut client| {
+        client.request();
+        let (retry, id) = (if client.number == 0 { "retry: 3000\n" } else { "" }, client.number);
+        client.send(EVENTS).send(format!("{retry}id: {id}\ndata: a\n\n"));
+    });
+    let node = Node::running(&events(&upstream)).await;
+    node.until("the third request", async || upstream.times().len() >= 3).await;
+    let times = upstream.times();
+    assert!(times.windows(2).all(|pair| pair[1] - pair[0] > Duration::from_millis(2900)), "{times:?}");
+}
+
+#[tokio::test]
+async fn a_charset_is_decoded_and_an_unchanged_response_is_stored_once() {
+    let upstream = Upstream::start(|mut client| {
+        if header(&client.request(), "if-none-match") == Some("\"1\"") {
+            return client.respond("304 Not Modified", "");
+        }
+        let head = "200 OK\r\netag: \"1\"\r\ncontent-type: application/json; charset=iso-8859-1";
+        client.respond(head, b"{\"city\":\"K\xf6ln\"}");
+    });
+    let node = Node::running(&polled(&upstream, json!({ "city": "/city" }))).await;
+    node.until("the fourth poll", async || upstream.requests().len() >= 4).await;
+    assert_eq!(node.select("city", "t"), ["Köln"]);
+    assert_eq!(header(&upstream.requests()[0], "connection"), Some("close"));
+}
+
+#[tokio::test]
+async fn a_compressed_response_is_refused_by_its_name() {
+    let upstream = Upstream::start(|mut client| {
+        client.request();
+        client.respond("200 OK\r\ncontent-encoding: x-gzip", b"\x1f\x8b\x08\n");
+    });
+    let node = Node::running(&polled(&upstream, json!({}))).await;
+    node.reports("x-gzip").await;
+    assert_eq!(node.rejected(), [""; 0]);
+}

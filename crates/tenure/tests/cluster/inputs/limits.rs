@@ -1,0 +1,108 @@
+//! Oversized input is refused, and the node keeps answering.
+
+use std::{io::Write as _, net::TcpStream};
+
+use reqwest::Method;
+use serde_json::json;
+
+use super::{
+    documents::assert_refused,
+    node::{Node, flow, ingest, program, records},
+    rows::write_rows,
+    upstream::Upstream,
+};
+use crate::support::cluster::{PATIENCE, released};
+
+#[tokio::test]
+async fn a_pointer_deeper_than_any_record_is_refused() {
+    assert_refused(&flow(ingest(), json!({}), json!({ "a": "/a".repeat(30_000) })), "at most 127 deep").await;
+}
+
+#[tokio::test]
+async fn a_document_of_release_0_2_0_that_breaks_a_new_limit_fails_only_its_own_flow() {
+    let mut node = Node::start().await;
+    node.restart_as(released("0.2.0")).await;
+    node.apply(&flow(ingest(), json!({}), json!({ "a": "/a".repeat(200) }))).await;
+
+    node.restart_as(program()).await;
+    node.reports("at most 127 deep").await;
+    node.apply(&flow(ingest(), json!({}), json!({ "a": "/seq" }))).await;
+    assert_eq!((node.post(records([7])).await.0, node.select("a", "t")), (204, vec!["7".to_owned()]));
+}
+
+#[tokio::test]
+async fn a_message_whose_rows_would_fill_the_memory_is_rejected() {
+    let message = json!({ "m": "x".repeat(30_000), "r": vec![1; 30_000] });
+    let upstream = Upstream::sending(format!("{message}\n{{\"m\":\"y\",\"r\":[2]}}\n"));
+    let node = Node::running(&flow(upstream.tcp(), json!({ "each": "/r" }), json!({ "a": "", "m": "^/m" }))).await;
+    assert_eq!(node.rows("a", 1).await[0], "2");
+    assert!(node.rejected()[0].starts_with("the rows of this message would take more than"));
+    assert!(node.peak_memory() < 300, "{} MiB", node.peak_memory());
+}
+
+#[tokio::test]
+async fn a_huge_secret_file_is_refused() {
+    let node = Node::start().await;
+    node.write("token", "x".repeat(1 << 20));
+    node.apply(&flow(json!({ "ingest": { "token": { "file": node.path("token") } } }), json!({}), json!({}))).await;
+    node.reports("longer than 64 KiB").await;
+}
+
+#[tokio::test]
+async fn a_body_full_of_mistakes_names_the_first_and_counts_the_rest() {
+    let node = Node::start().await;
+    let body = Some(("application/x-ndjson", "{}\n".repeat(100_000)));
+    let response = node.api.call(Method::POST, "/v1/flows", body).await.unwrap();
+    let response: serde_json::Value = serde_json::from_str(&response).unwrap();
+    assert_eq!(
+        (response["failed"].as_u64(), response["outcomes"].as_array().map(Vec::len)),
+        (Some(100_000), Some(1_000))
+    );
+}
+
+#[tokio::test]
+async fn unfinished_bodies_share_a_budget() {
+    let node = Node::start().await;
+    let head = "POST /v1/flows HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\ncontent-length: 60000000\r\n\r\n";
+    let body = [head.as_bytes(), &vec![b' '; 59_000_000]].concat();
+    let send = |_| {
+        let mut stream = TcpStream::connect(node.plan.api).unwrap();
+        // The node may refuse it halfway.
+        drop(stream.write_all(&body));
+        stream
+    };
+    let _open: Vec<TcpStream> = (0..8).map(send).collect();
+    assert!(node.api.is_ready().await && node.peak_memory() < 350, "{} MiB", node.peak_memory());
+}
+
+#[tokio::test]
+async fn idle_connections_do_not_lock_out_the_api() {
+    let node = Node::limited("--nofile=300").await;
+    for greeting in ["", "GET /healthz HTTP/1.1\r\n", "GET /healthz HTTP/1.1\r\nhost: localhost\r\n\r\n"] {
+        let connect = |_| {
+            let mut stream = TcpStream::connect_timeout(&node.plan.api, PATIENCE).unwrap();
+            drop(stream.write_all(greeting.as_bytes()));
+            stream
+        };
+        let _idle: Vec<TcpStream> = (0..320).map(connect).collect();
+        let (code, output) = node.cli("flow ls");
+        assert_eq!(code, 0, "{greeting:?}: {output}");
+    }
+}
+
+#[tokio::test]
+async fn work_grows_with_the_input_and_no_faster() {
+    // A process that needs more processor time is killed.
+    let node = Node::limited("--cpu=30").await;
+    node.write("flows.yaml", (0..25_000).map(|n| format!("- {{ id: a{n}, sourc: 1 }}\n")).collect::<String>());
+    let (code, output) = node.cli("check flows.yaml");
+    assert!(code > 0 && output.contains("sourc"), "{code}: {output:.500}");
+
+    let names: String = (1..99_000).map(|n| format!(",column{n}")).collect();
+    write_rows(&node, "rows.csv", format!("id{names}\n1{}\n", ",x".repeat(98_999)));
+    assert_eq!(node.cli("catalog check catalog.json").0, 0);
+    write_rows(&node, "rows.yaml", "- { id: 1, name: a }\n".repeat(1_000_000));
+    let (_, output) = node.cli("catalog check catalog.json");
+    assert!(output.contains("more than 100000 rows"), "{output}");
+    assert!(node.peak_memory() < 300, "{} MiB", node.peak_memory());
+}

@@ -1,0 +1,202 @@
+//! One node in a directory of its own, with one flow named `f` that writes to the SQLite table `t`.
+
+use std::{
+    fs,
+    path::PathBuf,
+    process::Command,
+    time::{Duration, Instant},
+};
+
+use rusqlite::{Connection, OpenFlags};
+use serde_json::{Value, json};
+use tenure_fleet::{
+    client::Api,
+    ports::Ports,
+    process::{NodePlan, NodeProcess},
+};
+
+use crate::support::cluster::PATIENCE;
+
+/// The value of the nodes' variable `TOKEN`.
+pub(super) const TOKEN: &str = "made-up-token-4711";
+
+pub(super) fn program() -> PathBuf {
+    std::env::var_os("TENURE_TEST_PROGRAM").unwrap_or_else(|| env!("CARGO_BIN_EXE_tenure").into()).into()
+}
+
+/// A flow into the table `t`.
+pub(super) fn flow(source: Value, ndjson: Value, columns: Value) -> Value {
+    let sink = json!({ "sqlite": { "path": "feeds.db", "table": "t", "columns": columns } });
+    json!({ "id": "f", "source": source, "codec": { "ndjson": ndjson }, "sink": sink })
+}
+
+pub(super) fn ingest() -> Value {
+    json!({ "ingest": { "token": { "env": "TOKEN" } } })
+}
+
+pub(super) fn increasing() -> Value {
+    json!({ "position": { "at": "/seq", "order": "increasing" } })
+}
+
+/// One line for each number.
+pub(super) fn records(numbers: impl IntoIterator<Item = u64>) -> String {
+    numbers.into_iter().map(|seq| format!("{{\"seq\":{seq}}}\n")).collect()
+}
+
+pub(super) struct Node {
+    process: NodeProcess,
+    pub(super) plan: NodePlan,
+    pub(super) api: Api,
+    _ports: Ports,
+    dir: tempfile::TempDir,
+}
+
+impl Node {
+    pub(super) async fn start() -> Node {
+        Node::start_with(&[], "").await
+    }
+
+    /// With further variables, and that `tenure.toml`.
+    pub(super) async fn start_with(env: &[(&str, &str)], config: &str) -> Node {
+        let (dir, mut ports) = (tempfile::tempdir().expect("a directory"), Ports::new().expect("ports"));
+        fs::write(dir.path().join("tenure.toml"), config).expect("the configuration is written");
+        let env = env.iter().chain(&[("TOKEN", TOKEN)]).map(|(name, value)| (name.to_string(), value.to_string()));
+        let plan = NodePlan {
+            program: program(),
+            dir: Some(dir.path().to_owned()),
+            name: "n1".to_owned(),
+            data: dir.path().join("data"),
+            log: dir.path().join("log"),
+            api: ports.free().expect("a port"),
+            peer: ports.free().expect("a port"),
+            join: Vec::new(),
+            extra: Vec::new(),
+            env: env.collect(),
+        };
+        let (process, api) = (plan.start().expect("the node starts"), Api::at(plan.api).patient(PATIENCE));
+        let node = Node { process, plan, api, _ports: ports, dir };
+        node.until("the node is ready", async || node.api.is_ready().await).await;
+        node
+    }
+
+    /// A node that runs this flow.
+    pub(super) async fn running(document: &Value) -> Node {
+        let node = Node::start().await;
+        node.apply(document).await;
+        node
+    }
+
+    /// Kills the node, and starts that program on its data.
+    pub(super) async fn restart_as(&mut self, program: PathBuf) {
+        self.process.kill().expect("the node is killed");
+        self.plan.program = program;
+        self.process = self.plan.start().expect("the node starts");
+        self.until("the node is ready again", async || self.api.is_ready().await).await;
+    }
+
+    /// A node that runs under these options of `prlimit`.
+    pub(super) async fn limited(options: &str) -> Node {
+        let mut node = Node::start().await;
+        node.write("script", format!("#!/bin/sh\nexec prlimit --core=0 {options} '{}' \"$@\"\n", program().display()));
+        // Another process writes the executable, because the other tests' children could inherit it while it is open.
+        let installed = Command::new("install").args(["script", "limited"]).current_dir(&node.dir).status();
+        assert!(installed.expect("install runs").success());
+        node.restart_as(node.path("limited")).await;
+        node
+    }
+
+    /// The most memory that the node has had, in MiB.
+    pub(super) fn peak_memory(&self) -> u64 {
+        let status = fs::read_to_string(format!("/proc/{}/status", self.process.id())).expect("the node's status");
+        let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("the node is alive");
+        peak.trim_end_matches("kB").trim().parse::<u64>().expect("a number") / 1024
+    }
+
+    pub(super) async fn apply(&self, document: &Value) {
+        self.api.put(document).await.expect("the flow is accepted");
+    }
+
+    pub(super) fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    /// Replaces a file in the node's directory in one step.
+    pub(super) fn write(&self, name: &str, content: impl AsRef<[u8]>) {
+        fs::write(self.path("new"), content).expect("the file is written");
+        fs::rename(self.path("new"), self.path(name)).expect("the file is renamed");
+    }
+
+    pub(super) fn log(&self) -> String {
+        fs::read_to_string(&self.plan.log).expect("the log")
+    }
+
+    /// Runs a command, under the node's limits. Returns its exit code and all of its output.
+    pub(super) fn cli(&self, line: &str) -> (i32, String) {
+        let mut command = Command::new(&self.plan.program);
+        command.args(line.split_whitespace()).env("TENURE_SERVER", self.plan.api.to_string()).current_dir(&self.dir);
+        let output = command.envs(self.plan.env.iter().cloned()).output().expect("the command runs");
+        (output.status.code().unwrap_or(-1), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into())
+    }
+
+    pub(super) async fn post(&self, body: impl Into<Vec<u8>>) -> (u16, String) {
+        self.post_with(TOKEN, body).await
+    }
+
+    /// Sends a body to the flow, once that runs. Returns the status and the body of the response.
+    pub(super) async fn post_with(&self, token: &str, body: impl Into<Vec<u8>>) -> (u16, String) {
+        self.until("the flow runs", async || self.view().await["state"] == "running").await;
+        let _or_is_there = rustls::crypto::ring::default_provider().install_default();
+        let client = reqwest::Client::builder().no_proxy().timeout(PATIENCE).build().expect("a client");
+        let request = client.post(format!("http://{}/data/f", self.plan.api));
+        let response = request.bearer_auth(token).body(body.into()).send().await.expect("the node responds");
+        (response.status().as_u16(), response.text().await.expect("a body"))
+    }
+
+    pub(super) async fn view(&self) -> Value {
+        self.api.flow("f").await.unwrap_or_default()
+    }
+
+    /// Waits until the flow's reason or last error has these words. Returns that.
+    pub(super) async fn reports(&self, words: &str) -> Value {
+        let mut found = None;
+        self.until(&format!("the flow reports {words:?}"), async || {
+            let view = self.view().await;
+            let has_words = |reason: &&Value| reason["detail"].as_str().is_some_and(|detail| detail.contains(words));
+            found = [&view["reason"], &view["last_error"]].into_iter().find(has_words).cloned();
+            found.is_some()
+        })
+        .await;
+        found.unwrap_or_default()
+    }
+
+    /// A column of the sink as text; nothing if its table does not exist yet.
+    pub(super) fn select(&self, column: &str, table: &str) -> Vec<String> {
+        let read = || {
+            let sink = Connection::open_with_flags(self.path("feeds.db"), OpenFlags::SQLITE_OPEN_READ_ONLY)?;
+            let mut query = sink.prepare(&format!("SELECT coalesce(cast({column} AS text), 'NULL') FROM {table}"))?;
+            query.query_map([], |row| row.get(0))?.collect::<Result<_, _>>()
+        };
+        read().unwrap_or_default()
+    }
+
+    pub(super) fn rejected(&self) -> Vec<String> {
+        self.select("error || ': ' || cast(raw AS text)", "tenure_rejected")
+    }
+
+    /// Waits for so many rows. Returns their values in that column.
+    pub(super) async fn rows(&self, column: &str, count: usize) -> Vec<String> {
+        self.until(&format!("{count} rows are stored"), async || self.select(column, "t").len() >= count).await;
+        self.select(column, "t")
+    }
+
+    pub(super) async fn until(&self, what: &str, mut condition: impl AsyncFnMut() -> bool) {
+        let start = Instant::now();
+        while !condition().await {
+            if start.elapsed() > PATIENCE {
+                let (rows, view) = (self.select("1", "t").len(), self.view().await);
+                panic!("timed out waiting until {what}; {rows} rows; {view}\n{}", self.plan.last_words(10));
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! Late, equal and textual positions, and positions that move without rows.
+
+use std::{thread::sleep, time::Duration};
+
+use serde_json::json;
+
+use super::{
+    node::{Node, flow, increasing, records},
+    upstream::Upstream,
+};
+
+#[tokio::test]
+async fn records_that_overtake_each_other_are_all_stored() {
+    let swapped = (1..=100).map(|seq| match seq % 10 {
+        5 => seq + 1,
+        6 => seq - 1,
+        _ => seq,
+    });
+    let upstream = Upstream::sending(records(swapped.clone()));
+    let node = Node::running(&flow(upstream.tcp(), increasing(), json!({ "seq": "/seq" }))).await;
+    assert_eq!(node.rows("seq", 100).await, swapped.map(|seq| seq.to_string()).collect::<Vec<_>>());
+    node.reports("arrived late").await;
+}
+
+#[tokio::test]
+async fn records_that_share_a_position_are_stored_once_each() {
+    // Each connection starts with the records at the stored position, and ends between two of one position.
+    let upstream = Upstream::start(|mut client| {
+        let numbers = (client.position() * 2..100).take(25);
+        client.send(numbers.map(|n| format!("{{\"seq\":{},\"n\":{n}}}\n", n / 2)).collect::<String>());
+    });
+    let node = Node::running(&flow(upstream.tcp(), increasing(), json!({ "n": "/n" }))).await;
+    assert_eq!(node.rows("n", 100).await, (0..100).map(|n| n.to_string()).collect::<Vec<_>>());
+    assert_eq!(node.rejected(), [""; 0]);
+}
+
+#[tokio::test]
+async fn text_positions_rise_as_people_read_them() {
+    let time = |n: u64| format!("2026-01-01T00:00:{:02}{}Z", n / 3, ["", ".25", ".5"][n as usize % 3]);
+    let spellings: [fn(u64) -> String; 3] = [|n| format!("{n}-g1"), |n| format!("1700000000000-{n}"), time];
+    for spelling in spellings {
+        let feed: String = (1..=20).map(|n| format!("{{\"seq\":\"{}\"}}\n", spelling(n))).collect();
+        let upstream = Upstream::sending(feed);
+        let node = Node::running(&flow(upstream.tcp(), increasing(), json!({ "seq": "/seq" }))).await;
+        assert_eq!(node.rows("seq", 20).await, (1..=20).map(spelling).collect::<Vec<_>>());
+        assert_eq!(node.select("position", "tenure_flow_fence"), [spelling(20)]);
+    }
+}
+
+#[tokio::test]
+async fn a_long_stretch_of_filtered_records_moves_the_position_and_keeps_the_connection() {
+    let upstream = Upstream::start(|mut client| {
+        for seq in client.position() + 1..=300 {
+            client.send(format!("{{\"seq\":{seq},\"wanted\":{}}}\n", seq == 1 || seq == 300));
+            sleep(Duration::from_millis(30));
+        }
+        client.wait();
+    });
+    let codec = json!({ "position": "/seq", "where": { "/wanted": true } });
+    let mut document = flow(upstream.tcp(), codec, json!({ "seq": "/seq" }));
+    document["supervision"] = json!({ "freshness": "1s", "reconnect": "5s" });
+    let node = Node::running(&document).await;
+    let is_between = |position: &String| position.parse().is_ok_and(|seq: u64| (2..300).contains(&seq));
+    node.until("a filtered record's position is stored", async || {
+        node.select("position", "tenure_flow_fence").iter().any(is_between)
+    })
+    .await;
+    assert_eq!(node.rows("seq", 2).await, ["1", "300"]);
+    assert_eq!(upstream.requests()[..], ["FROM 0\n"]);
+}
+
+#[tokio::test]
+async fn a_connection_that_delivered_records_resets_the_backoff() {
+    let upstream = Upstream::start(|mut client| {
+        let from = client.position();
+        client.send(records(from + 1..=from + 20));
+        sleep(Duration::from_millis(1200));
+    });
+    let node = Node::running(&flow(upstream.tcp(), increasing(), json!({ "seq": "/seq" }))).await;
+    // Twenty pauses that grow to 30 seconds take several minutes.
+    assert_eq!(node.rows("seq", 400).await[399], "400");
+}
+
+#[tokio::test]
+async fn plain_lines_may_end_with_a_carriage_return() {
+    let upstream = Upstream::sending("one\rtwo\rthree\rfour");
+    let mut document = flow(upstream.tcp(), json!({}), json!({ "line": "" }));
+    document["codec"] = json!({ "lines": {} });
+    assert_eq!(Node::running(&document).await.rows("line", 3).await, ["one", "two", "three"]);
+}

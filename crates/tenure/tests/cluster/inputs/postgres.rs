@@ -1,0 +1,120 @@
+//! Dates, types, locked tables and certificate authorities of PostgreSQL sinks.
+
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, date_time_ymd};
+use serde_json::{Value, json};
+use tenure_testbed::server::Postgres;
+
+use super::{
+    node::{Node, flow, ingest, records},
+    upstream::Upstream,
+};
+
+fn into(url: &str, table: &str, columns: Value) -> Value {
+    let mut document = flow(ingest(), json!({}), json!({}));
+    document["sink"] = json!({ "postgres": { "url": { "value": url }, "table": table, "columns": columns } });
+    document
+}
+
+#[tokio::test]
+async fn day_and_month_are_never_swapped_in_silence() {
+    let postgres = Postgres::start();
+    let url = postgres.database();
+    let node = Node::running(&into(&url, "t", json!({ "day": { "at": "/day", "type": "date" } }))).await;
+    let days = |table: &str| postgres.sql(&url, &format!("SELECT string_agg(day::text, ' ') FROM {table}"));
+    assert_eq!(node.post("{\"day\":\"05.01.2026\"}\n{\"day\":\"13.01.2026\"}").await.0, 204);
+    assert_eq!(days("t"), "2026-01-05 2026-01-13");
+    assert_eq!(node.post(r#"{"day":"05/01/2026"}"#).await.0, 204);
+    assert_eq!(node.reports("`date_order: dmy`").await["code"], "notice");
+
+    let columns = json!({ "day": { "at": "/day", "type": "date", "date_order": "dmy" } });
+    let node = Node::start().await;
+    let other = postgres.database();
+    node.apply(&into(&other, "t", columns)).await;
+    assert_eq!(node.post(r#"{"day":"05/01/2026"}"#).await.0, 204);
+    assert_eq!(postgres.sql(&other, "SELECT day FROM t"), "2026-01-05");
+}
+
+#[tokio::test]
+async fn arrays_and_types_of_a_schema_are_types() {
+    let postgres = Postgres::start();
+    let url = postgres.database();
+    postgres.sql(&url, "CREATE TYPE public.mood AS ENUM ('calm')");
+    let columns =
+        json!({ "tags": { "at": "/tags", "type": "text[]" }, "mood": { "at": "/mood", "type": "public.mood" } });
+    let node = Node::running(&into(&url, "t", columns)).await;
+    assert_eq!(node.post(r#"{"tags": ["a", "b"], "mood": "calm"}"#).await.0, 204);
+    assert_eq!(postgres.sql(&url, "SELECT tags[2] || mood FROM t"), "bcalm");
+}
+
+#[tokio::test]
+async fn a_locked_table_is_named_and_the_other_tables_go_on() {
+    let postgres = Postgres::start();
+    let url = postgres.database();
+    let upstream = Upstream::start(|mut client| {
+        for seq in client.position() + 1..=2_000 {
+            client.send(records([seq]));
+            std::thread::sleep(std::time::Duration::from_millis(50));
+        }
+    });
+    let node = Node::start().await;
+    for (id, table) in [("f", "locked"), ("g", "free")] {
+        let mut document = into(&url, table, json!({ "seq": "/seq" }));
+        (document["id"], document["source"]) = (json!(id), upstream.tcp());
+        document["codec"]["ndjson"]["position"] = json!("/seq");
+        node.apply(&document).await;
+    }
+    let count = |table: &str| -> u64 {
+        postgres.psql(&url, &format!("SELECT count(*) FROM {table}")).map_or(0, |count| count.parse().unwrap())
+    };
+    node.until("both flows store rows", async || count("locked") > 0 && count("free") > 0).await;
+    let (client, connection) = tokio_postgres::connect(&url, tokio_postgres::NoTls).await.unwrap();
+    tokio::spawn(connection);
+    client.batch_execute("BEGIN; LOCK TABLE locked").await.unwrap();
+    node.reports("is locked by another transaction").await;
+    let before = count("free");
+    node.until("the other flow goes on", async || count("free") > before + 20).await;
+    assert_eq!(node.api.flow("g").await.unwrap()["last_error"], Value::Null);
+
+    client.batch_execute("COMMIT").await.unwrap();
+    node.until("the flow catches up", async || count("locked") > before).await;
+    assert_eq!(postgres.sql(&url, "SELECT count(*) = max(seq::int) FROM locked"), "t");
+}
+
+/// A server, and the authority that issued its certificate and is valid until that year.
+fn with_authority(until: i32) -> (Postgres, String) {
+    let mut authority = CertificateParams::new([]).unwrap();
+    authority.distinguished_name.push(DnType::CommonName, format!("authority until {until}"));
+    (authority.is_ca, authority.not_after) = (IsCa::Ca(BasicConstraints::Unconstrained), date_time_ymd(until, 1, 1));
+    let authority = CertifiedIssuer::self_signed(authority, KeyPair::generate().unwrap()).unwrap();
+    let key = KeyPair::generate().unwrap();
+    let certificate = CertificateParams::new(["localhost".to_owned()]).unwrap().signed_by(&key, &authority).unwrap();
+    (Postgres::start_with_tls(&certificate.pem(), &key.serialize_pem()), authority.pem())
+}
+
+async fn apply_verifying(node: &Node, postgres: &Postgres, root: &str) {
+    node.write("root.pem", root);
+    let port = postgres.port();
+    let url = format!("postgres://postgres@localhost:{port}/postgres?sslmode=verify-full&sslrootcert=root.pem");
+    node.apply(&into(&url, "t", json!({}))).await;
+}
+
+#[tokio::test]
+async fn sslrootcert_is_the_only_authority_that_counts() {
+    let ((postgres, issuer), (_other, stranger)) = (with_authority(2999), with_authority(2998));
+    let system = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&system, &issuer).unwrap();
+    let node = Node::start_with(&[("SSL_CERT_FILE", system.path().to_str().unwrap())], "").await;
+    apply_verifying(&node, &postgres, &stranger).await;
+    node.reports("comes from nobody who is trusted here").await;
+
+    let node = Node::start().await;
+    apply_verifying(&node, &postgres, &issuer).await;
+    assert_eq!(node.post("{}").await.0, 204);
+}
+
+#[tokio::test]
+async fn an_expired_authority_is_not_trusted() {
+    let ((postgres, expired), node) = (with_authority(2020), Node::start().await);
+    apply_verifying(&node, &postgres, &expired).await;
+    node.reports("has expired, or is not valid yet").await;
+}

@@ -1,0 +1,138 @@
+//! Row files of catalogs: values arrive as written, and errors name their cause.
+
+use serde_json::{Value, json};
+
+use super::{
+    node::{Node, ingest, program},
+    upstream::Upstream,
+};
+use crate::support::cluster::released;
+
+pub(super) fn catalog(from: Value) -> Value {
+    let flow = json!({
+        "id": "c.${id}",
+        "labels": { "name": "${name|none}", "change": "${änderung|none}" },
+        "placement": { "weight": "${weight|1}" },
+        "source": ingest(), "codec": { "lines": {} }, "sink": { "stdout": {} },
+    });
+    json!({ "catalog": "c", "from": from, "every": "1s", "removals": { "after": "1s" }, "flow": flow })
+}
+
+/// Writes a file of rows, and `catalog.json` for it.
+pub(super) fn write_rows(node: &Node, name: &str, rows: impl AsRef<[u8]>) -> Value {
+    node.write(name, rows);
+    let catalog = catalog(json!({ "file": { "path": node.path(name) } }));
+    node.write("catalog.json", catalog.to_string());
+    catalog
+}
+
+fn preview(node: &Node) -> Value {
+    let (_, output) = node.cli("catalog check catalog.json --output json");
+    let first = serde_json::Deserializer::from_str(&output).into_iter().next();
+    let preview: Value = first.and_then(Result::ok).unwrap_or_else(|| panic!("{output}"));
+    preview["preview"].clone()
+}
+
+/// The id and the name of the first three flows.
+fn flows_of(node: &Node, name: &str, rows: impl AsRef<[u8]>) -> Vec<String> {
+    write_rows(node, name, rows);
+    let preview = preview(node);
+    let samples = preview["samples"].as_array().unwrap_or_else(|| panic!("{preview}"));
+    let text = |value: &Value| value.as_str().unwrap().to_owned();
+    samples.iter().map(|flow| format!("{} {}", text(&flow["id"]), text(&flow["labels"]["name"]))).collect()
+}
+
+fn assert_refused(node: &Node, name: &str, rows: &str, cause: &str) {
+    write_rows(node, name, rows);
+    let (code, output) = node.cli("catalog check catalog.json");
+    assert!(code != 0 && output.contains(cause), "{rows:?}: {output}");
+}
+
+#[tokio::test]
+async fn yaml_values_that_look_like_numbers_stay_as_written() {
+    let rows = "- { id: 007, name: 1.10 }\n- { id: b, name: +4917 }\n- { id: c, name: 12345678901234567890123 }";
+    let flows = flows_of(&Node::start().await, "rows.yaml", rows);
+    assert_eq!(flows, ["c.007 1.10", "c.b +4917", "c.c 12345678901234567890123"]);
+}
+
+#[tokio::test]
+async fn a_flow_whose_id_release_0_2_0_misread_keeps_its_id() {
+    let mut node = Node::start().await;
+    node.restart_as(released("0.2.0")).await;
+    write_rows(&node, "rows.yaml", "- { id: 007 }");
+    assert_eq!(node.cli("apply -f catalog.json").0, 0);
+    node.until("the flow exists", async || node.api.flow("c.7").await.is_ok()).await;
+
+    node.restart_as(program()).await;
+    node.until("the catalog says so", async || node.cli("catalog show c").1.contains("misread the id of c.7")).await;
+    assert_eq!(node.api.flows().await.unwrap().into_keys().collect::<Vec<_>>(), ["c.7"]);
+}
+
+#[tokio::test]
+async fn a_space_before_a_quote_is_skipped() {
+    assert_eq!(flows_of(&Node::start().await, "rows.csv", "\"id\", \"name\"\n1, \"Acme\"\n"), ["c.1 Acme"]);
+}
+
+#[tokio::test]
+async fn a_whole_number_with_a_point_zero_is_the_same_in_every_format() {
+    let node = Node::start().await;
+    for (name, rows) in [
+        ("rows.csv", "id,weight\n101.0,2.0\n"),
+        ("rows.json", r#"[{"id": 101.0, "weight": 2.0}]"#),
+        ("rows.yaml", "- { id: 101.0, weight: 2.0 }"),
+    ] {
+        assert_eq!(flows_of(&node, name, rows), ["c.101 none"], "{name}");
+    }
+    let mut catalog = write_rows(&node, "rows.csv", "id,enabled\n1,1.0\n2,WAHR\n3,0.0\n");
+    catalog["where"] = json!({ "enabled": true });
+    node.write("catalog.json", catalog.to_string());
+    let preview = preview(&node);
+    assert_eq!(preview["samples"][0]["id"], "c.1");
+    assert!(preview["bad"].to_string().contains("neither true"), "{preview}");
+}
+
+#[tokio::test]
+async fn columns_are_found_in_any_letter_case_and_a_missing_one_is_named() {
+    let node = Node::start().await;
+    write_rows(&node, "rows.csv", "id,ÄNDERUNG,nmae\n1,Acme,x\n");
+    let preview = preview(&node);
+    assert_eq!(preview["samples"][0]["labels"]["change"], "Acme");
+    assert!(preview["notices"].to_string().contains("column name;"), "{preview}");
+}
+
+#[tokio::test]
+async fn windows_1252_is_read_and_a_nul_is_named() {
+    let node = Node::start().await;
+    assert_eq!(flows_of(&node, "rows.csv", b"id,name\n1,M\xfcller\n2,\x84Fu\xdf\x93\n"), ["c.1 Müller", "c.2 „Fuß“"]);
+    assert_refused(&node, "rows.csv", "id,name\n1,a\0", "line 2 holds a NUL");
+}
+
+#[tokio::test]
+async fn a_quote_within_a_value_is_text_and_line_numbers_are_right() {
+    let node = Node::start().await;
+    assert_eq!(flows_of(&node, "rows.csv", "id,name\n1,5\" disk\n2,b\n"), ["c.1 5\" disk", "c.2 b"]);
+    assert_refused(&node, "rows.csv", "id,name\r\n1,a\r\n2,b\r\n3,c,d\r\n", "line 4 has 3 fields");
+}
+
+#[tokio::test]
+async fn common_mistakes_are_named() {
+    let node = Node::start().await;
+    assert_refused(&node, "rows.yaml", "- id: 1\n\tname: a\n", "a tab is used");
+    assert_refused(&node, "rows.yaml", "- id: 1\n  id: 2\n", "given twice");
+    assert_refused(&node, "rows.yaml", "- id: 1\n---\n- id: 2\n", "second YAML document");
+    assert_refused(&node, "rows.yaml", "- id:\u{a0}1\n  name: a\n", "no-break space");
+    assert_refused(&node, "rows.json", "// feeds\n[{\"id\": 1}]", "comments");
+    assert_refused(&node, "rows.csv", "Feeds of 2026\nid,name\n1,a\n", "title");
+}
+
+#[tokio::test]
+async fn one_page_of_several_is_not_taken_for_the_whole_list() {
+    let upstream = Upstream::start(|mut client| {
+        client.request();
+        client.respond("200 OK\r\nlink: </2>; REL=\"last next\"", r#"[{"id": 1}]"#);
+    });
+    let node = Node::start().await;
+    node.write("catalog.json", catalog(json!({ "http": { "url": upstream.url("http") } })).to_string());
+    let (code, output) = node.cli("catalog check catalog.json");
+    assert!(code != 0 && output.contains("one page of several"), "{output}");
+}

@@ -1,0 +1,92 @@
+//! A flow that stores nothing useful says so, in the upstream's words.
+
+use std::fs;
+
+use serde_json::{Value, json};
+
+use super::{
+    node::{Node, TOKEN, flow, increasing, records},
+    upstream::Upstream,
+};
+
+const JSON: &str = "200 OK\r\ncontent-type: application/json";
+
+fn polled(upstream: &Upstream) -> Value {
+    json!({ "http": { "url": upstream.url("http"), "every": "1s" } })
+}
+
+fn answering(body: &'static str) -> Upstream {
+    Upstream::start(move |mut client| {
+        client.request();
+        client.respond(JSON, body);
+    })
+}
+
+#[tokio::test]
+async fn an_error_with_status_200_is_quoted() {
+    let upstream = answering(r#"{"ok": false, "error": "token_revoked"}"#);
+    for codec in [json!({ "each": "/items" }), json!({})] {
+        let node = Node::running(&flow(polled(&upstream), codec, json!({ "seq": "/seq" }))).await;
+        node.reports("token_revoked").await;
+        assert_eq!(node.select("seq", "t"), [""; 0]);
+    }
+}
+
+#[tokio::test]
+async fn rows_that_are_all_null_are_reported() {
+    let upstream = Upstream::sending("{\"price\": null}\n".repeat(200));
+    let node = Node::running(&flow(upstream.tcp(), json!({}), json!({ "price": "/price" }))).await;
+    assert_eq!(node.reports(r#"the upstream sent: {"price": null}"#).await["code"], "notice");
+}
+
+#[tokio::test]
+async fn a_mistyped_position_is_reported_by_the_flow_and_by_explain_and_verify() {
+    let upstream = Upstream::sending(records(1..=200));
+    let codec = json!({ "position": { "at": "/number", "order": "increasing" } });
+    let document = flow(upstream.tcp(), codec, json!({ "seq": "/seq" }));
+    let node = Node::running(&document).await;
+    node.write("flow.json", document.to_string());
+    node.rows("seq", 200).await;
+
+    let (code, verified) = node.cli("verify -f flow.json");
+    assert!(code != 0 && verified.contains("without a position"), "{verified}");
+    node.reports(r#"no value at the codec's `position`"#).await;
+    let (_, explained) = node.cli("explain flow.json");
+    assert!(explained.contains("no guarantee") && !explained.contains("exactly once"), "{explained}");
+}
+
+#[tokio::test]
+async fn the_last_line_before_a_close_is_quoted_and_is_no_row() {
+    for refusal in ["ERR invalid api key\n", "ERR invalid api key", "{\"error\":\"invalid api key\"}\n"] {
+        let upstream = Upstream::start(move |mut client| {
+            client.line();
+            client.send(refusal);
+        });
+        let node = Node::running(&flow(upstream.tcp(), increasing(), json!({ "seq": "/seq", "raw": "" }))).await;
+        node.until("`flow why` quotes the upstream", async || node.cli("flow why f").1.contains("invalid api key"))
+            .await;
+        assert_eq!(node.select("seq", "t"), [""; 0]);
+    }
+}
+
+#[tokio::test]
+async fn a_finite_feed_with_a_record_that_no_receiver_got_is_not_complete() {
+    let receiver = answering("");
+    let config = "[exec.export]\ncommand = ['printf', '{\"seq\":1}\\nnot json\\n{\"seq\":2}\\n']";
+    let node = Node::start_with(&[], config).await;
+    let mut document = flow(json!({ "exec": { "name": "export" }, "finite": true }), json!({}), json!({}));
+    document["sink"] = json!({ "http": { "url": receiver.url("http") } });
+    node.apply(&document).await;
+    node.until("the feed has ended", async || {
+        matches!(node.view().await["reason"]["code"].as_str(), Some("completed" | "incomplete"))
+    })
+    .await;
+    assert_eq!(node.view().await["reason"]["code"], "incomplete");
+    let kept = fs::read_to_string(node.path("data/rejected/f.ndjson")).unwrap();
+    assert_eq!(serde_json::from_str::<Value>(&kept).unwrap()["raw"], "not json");
+
+    // The sender of a body is told instead.
+    document["source"] = super::node::ingest();
+    let node = Node::running(&document).await;
+    assert_eq!(node.post_with(TOKEN, "{}\nnot json\n").await.0, 422);
+}

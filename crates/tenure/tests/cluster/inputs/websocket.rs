@@ -1,0 +1,67 @@
+//! The handshake of WebSocket sources, their ends, and oversized messages.
+
+use std::net::TcpStream;
+
+use serde_json::{Value, json};
+use tokio_tungstenite::tungstenite::{Message, WebSocket};
+
+use super::{
+    node::{Node, flow, increasing, records},
+    upstream::{Upstream, header},
+};
+
+fn document(url: &str) -> Value {
+    flow(json!({ "websocket": { "url": url } }), increasing(), json!({ "seq": "/seq" }))
+}
+
+fn send_and_wait(mut socket: WebSocket<TcpStream>, messages: impl IntoIterator<Item = String>) {
+    messages.into_iter().for_each(|text| drop(socket.send(Message::text(text))));
+    while socket.read().is_ok() {}
+}
+
+#[tokio::test]
+async fn an_oversized_message_is_rejected_and_the_next_one_is_stored() {
+    let upstream = Upstream::start(|mut client| {
+        let request = client.request();
+        send_and_wait(client.upgrade(&request, ""), [records([1]), "x".repeat(17 << 20), records([2])]);
+    });
+    let node = Node::running(&document(&upstream.url("ws"))).await;
+    assert_eq!(node.rows("seq", 2).await, ["1", "2"]);
+    assert_eq!(node.select("length", "tenure_rejected"), [(17 << 20).to_string()]);
+}
+
+#[tokio::test]
+async fn an_end_without_a_close_frame_is_an_ordinary_close() {
+    let upstream = Upstream::start(|mut client| {
+        let request = client.request();
+        drop(client.upgrade(&request, ""));
+    });
+    let node = Node::running(&document(&upstream.url("ws"))).await;
+    assert_eq!(node.reports("without closing handshake").await["code"], "source_closed");
+}
+
+#[tokio::test]
+async fn the_handshake_has_an_agent_a_login_and_several_subprotocols_and_skips_early_hints() {
+    let upstream = Upstream::start(|mut client| {
+        let request = client.request();
+        client.send("HTTP/1.1 103 Early Hints\r\nlink: </a>\r\n\r\n");
+        send_and_wait(client.upgrade(&request, "sec-websocket-protocol: token\r\n"), [records([1])]);
+    });
+    let mut document = document(&format!("ws://me:secret@{}/", upstream.address));
+    document["params"] = json!({ "key": "k1" });
+    document["source"]["websocket"]["subprotocol"] = json!("token,{key}");
+    assert_eq!(Node::running(&document).await.rows("seq", 1).await, ["1"]);
+    let request = &upstream.requests()[0];
+    assert!(header(request, "user-agent").is_some_and(|agent| agent.starts_with("tenure/")), "{request}");
+    assert_eq!(header(request, "authorization"), Some("Basic bWU6c2VjcmV0"));
+    assert_eq!(header(request, "sec-websocket-protocol"), Some("token, k1"));
+}
+
+#[tokio::test]
+async fn an_extension_that_was_not_offered_fails_the_handshake() {
+    let upstream = Upstream::start(|mut client| {
+        let request = client.request();
+        send_and_wait(client.upgrade(&request, "sec-websocket-extensions: permessage-deflate\r\n"), []);
+    });
+    Node::running(&document(&upstream.url("ws"))).await.reports("permessage-deflate").await;
+}
