@@ -1,6 +1,7 @@
 //! Flow documents as people write them: a place for everything that is wrong, or a spec.
 
 use tenure::documents::{Gathered, Mistake, cut_json, from_json};
+use tenure_connect::{codec::Decoder, record::Batch};
 use tenure_core::flow::{Document, Spec, promise::promise, spec::DOCUMENT_MAX};
 
 /// Reads a text as `tenure apply FILE` does.
@@ -49,8 +50,8 @@ pub(crate) fn flow_list(data: &[u8]) {
         Ok(pieces) => {
             assert!(pieces.is_sorted_by_key(|(line, _)| *line));
             for (line, piece) in pieces {
-                assert!(text.contains(&piece), "a piece that is not in the text");
-                if let Err(mistakes) = from_json("body", line, &piece) {
+                assert!(text.contains(piece), "a piece that is not in the text");
+                if let Err(mistakes) = from_json("body", line, piece) {
                     mistakes.iter().for_each(|mistake| well_placed(mistake, text));
                 }
             }
@@ -77,6 +78,8 @@ fn sound(spec: &Spec) {
     assert_eq!(document.clone().check().as_ref(), Ok(spec), "checking again says the same");
     assert!((1..=1_000_000).contains(&spec.weight()));
     let _any = promise(document);
+    // Whatever `check` accepts, a node can run.
+    Decoder::new(spec, None).next(&mut &b"{\"a\":{\"a\":[1]},\"seq\":1}\n"[..], &mut Batch::default());
     let json = serde_json::to_string(document).expect("a document is plain data");
     assert!(json.len() <= DOCUMENT_MAX);
     assert_eq!(from_json("again", 1, &json).as_ref(), Ok(spec), "as JSON");
@@ -122,6 +125,8 @@ const DEEP: usize = 1900;
 pub(crate) fn json_seeds() -> Vec<Vec<u8>> {
     let mut seeds = GOOD.map(|json| json.as_bytes().to_vec()).to_vec();
     seeds.push(format!("{}{}", "[".repeat(DEEP), "]".repeat(DEEP)).into_bytes());
+    seeds.extend([127, 30_000].map(|parts| GOOD[1].replace("/a~1b", &"/a".repeat(parts)).into_bytes()));
+    seeds.push(GOOD[0].replace(r#""bigint""#, r#""public.t(1,2)[]","date_order":"dmy""#).into_bytes());
     seeds.push("{\"id\":".repeat(DEEP / 4).into_bytes());
     seeds.push(format!("{{\"labels\":{}1{}}}", "{\"a\":".repeat(DEEP / 4), "}".repeat(DEEP / 4)).into_bytes());
     seeds
@@ -132,7 +137,8 @@ pub(crate) fn yaml_seeds() -> Vec<Vec<u8>> {
     let list = "- {id: a, source: {exec: {name: d}}, codec: {lines: {}}, sink: {stdout: {}}}\n- 'b'\n- 1.5e3\n- ~\n";
     let deep = ["[", "{a: ", "- ", "a: [", "&a [*a, "].map(|open| open.repeat(DEEP / open.len() * 2));
     let closed = format!("a: {}{}", "[".repeat(DEEP), "]".repeat(DEEP));
-    let all = [YAML, &two, list, GOOD[0], &closed];
+    let numbers = YAML.replace("position: /seq", "where: { /a: [007, 1.10, +5, 0x1f, 1e3] }");
+    let all = [YAML, &two, list, &numbers, GOOD[0], &closed];
     all.into_iter().chain(deep.iter().map(String::as_str)).map(|text| text.as_bytes().to_vec()).collect()
 }
 

@@ -15,6 +15,7 @@ mod documents;
 mod draw;
 mod durable;
 pub mod memory;
+mod messages;
 mod placement;
 mod postgres;
 mod wire;
@@ -85,6 +86,7 @@ targets! {
     "a cluster to be planned": placement::placement, seeds;
     "lines of text, in any chunks": codecs::lines, line_seeds;
     "lines of JSON, in any chunks": codecs::ndjson, ndjson_seeds;
+    "messages with many records, filters and dates": messages::messages, seeds;
     "resume positions": codecs::position, position_seeds;
     "rows for PostgreSQL": postgres::postgres_row, row_seeds;
     "times for PostgreSQL": postgres::postgres_time, time_seeds;
