@@ -5,7 +5,10 @@ use std::{collections::BTreeSet, hash::BuildHasher};
 use foldhash::quality::FixedState;
 
 use super::Mark;
-use crate::record::Position;
+use crate::record::{Cell, Position, Row, Rows};
+
+/// A body or a polled response is remembered as a whole up to this many records, because it may be sent again.
+pub(super) const BODY_HISTORY: usize = 65_536;
 
 /// The hashes of a record's position and of its bytes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -15,10 +18,25 @@ pub(super) struct Fingerprint {
 }
 
 impl Fingerprint {
-    pub(super) fn of(mark: &Mark<'_>, record: &[u8]) -> Fingerprint {
+    /// `context` is the [`context_of`] the record's message.
+    pub(super) fn of(mark: &Mark<'_>, record: &[u8], context: u64) -> Fingerprint {
         let hash = |bytes: &[u8]| FixedState::default().hash_one(bytes);
-        Fingerprint { position: hash(mark.text.as_bytes()), record: hash(record) }
+        Fingerprint { position: hash(mark.text.as_bytes()), record: hash(record) ^ context }
     }
+
+    pub(super) fn has_position_of(self, other: Fingerprint) -> bool {
+        self.position == other.position
+    }
+}
+
+/// The hash of the values that rows take from around their records, such as a symbol. Objects and arrays are left out,
+/// because they may hold the message's other records.
+pub(super) fn context_of(around: &Rows) -> u64 {
+    around.iter().flat_map(Row::iter).fold(0, |hash, cell| match cell {
+        Cell::Text(text) | Cell::Number(text) => FixedState::default().hash_one((hash, text)),
+        Cell::Bool(value) => FixedState::default().hash_one((hash, value)),
+        Cell::Null | Cell::Json(_) => hash,
+    })
 }
 
 /// How a record resembles the remembered ones.
@@ -47,6 +65,8 @@ struct Generation {
     /// A feed whose positions only rise is never searched, so it pays for no index.
     unindexed: Vec<Fingerprint>,
     indexed: BTreeSet<Fingerprint>,
+    /// How many fingerprints were added that were not known before.
+    unknown: usize,
 }
 
 impl History {
@@ -65,7 +85,8 @@ impl History {
         self.current.find(print).max(self.previous.find(print))
     }
 
-    pub(super) fn add(&mut self, print: Fingerprint) {
+    pub(super) fn add(&mut self, print: Fingerprint, was_known: bool) {
+        self.current.unknown += usize::from(!was_known);
         self.message.push(print);
     }
 
@@ -79,12 +100,16 @@ impl History {
         self.message.shrink_to(16);
     }
 
-    /// Starts a new generation if the current one has `size` fingerprints. `highest` is the highest kept position.
-    pub(super) fn rotate_at(&mut self, size: usize, highest: Option<&Position>) {
-        if self.current.unindexed.len() + self.current.indexed.len() >= size {
+    /// Starts a new generation if the current one has learned `size` records, or is full. `highest` is the highest kept
+    /// position. True if it did.
+    pub(super) fn rotate_at(&mut self, size: usize, highest: Option<&Position>) -> bool {
+        let Generation { unindexed, indexed, unknown, .. } = &self.current;
+        let is_due = *unknown >= size || unindexed.len() + indexed.len() >= BODY_HISTORY;
+        if is_due {
             let next = Generation { floor: highest.cloned(), ..Generation::default() };
             self.previous = std::mem::replace(&mut self.current, next);
         }
+        is_due
     }
 }
 

@@ -7,6 +7,7 @@ use tenure_core::flow::{
 
 use super::{
     Decoded, Mark,
+    history::{Fingerprint, context_of},
     message::Message,
     ndjson::{self, Read},
     observer::Observer,
@@ -46,6 +47,8 @@ struct Reading<'b, 't> {
     is_too_heavy: bool,
     /// The position of its last record that has one.
     last_mark: Option<Mark<'t>>,
+    /// What tells its records from equal ones in other messages.
+    context: u64,
 }
 
 impl Records {
@@ -71,8 +74,14 @@ impl Records {
         let (extent, rejected) = (batch.rows.extent(), batch.rejected.len());
         let limit = MESSAGE_ROW_BYTES + ROW_BYTES_PER_BYTE * text.len();
         let max_weight = batch.rows.weight() + limit;
-        let mut reading =
-            Reading { batch, decoded: Decoded::default(), max_weight, is_too_heavy: false, last_mark: None };
+        let mut reading = Reading {
+            batch,
+            decoded: Decoded::default(),
+            max_weight,
+            is_too_heavy: false,
+            last_mark: None,
+            context: 0,
+        };
         match self.each.take() {
             Some(mut each) => {
                 self.elements(&mut each, text, limit, &mut reading);
@@ -81,11 +90,17 @@ impl Records {
             None => self.record(text, None, true, &mut reading),
         }
         let Reading { batch, mut decoded, is_too_heavy, last_mark, .. } = reading;
-        if is_too_heavy {
+        let must_read_again = self.repeats.as_ref().is_some_and(|repeats| repeats.must_read_again());
+        if is_too_heavy || must_read_again {
             batch.rows.truncate(extent);
             batch.rejected.truncate(rejected);
             batch.rejected.shrink_to_fit();
             self.repeats.iter_mut().for_each(|repeats| repeats.cancel_message());
+        }
+        if must_read_again {
+            return self.message(text, batch);
+        }
+        if is_too_heavy {
             let error = format!(
                 "the rows of this message would take more than {} MiB; send smaller messages, or copy less into each row",
                 limit >> 20
@@ -125,6 +140,7 @@ impl Records {
         match each.read(text, limit) {
             Ok((Read { position: Some(records), is_wanted, .. }, around)) if records.text != "null" => {
                 self.observer.no_news();
+                reading.context = context_of(around);
                 ndjson::elements_while(records, |record| {
                     if record.len() <= self.max_record as usize {
                         self.record(record, Some(around).filter(|_| is_wanted), is_wanted, reading);
@@ -135,7 +151,7 @@ impl Records {
                 });
             }
             Ok((Read { is_wanted: true, position, .. }, _)) => {
-                if self.is_ingest && position.is_none() {
+                if self.is_ingest {
                     let error = "the message has no records where the codec's `each` points";
                     return reading.reject(Rejected::valid(error, text.as_bytes()));
                 }
@@ -176,7 +192,7 @@ impl Records {
     fn wanted(&mut self, text: &str, mark: Option<&Mark<'_>>, content: Content, reading: &mut Reading<'_, '_>) {
         let mut novelty = Novelty::Rising;
         if let (Some(repeats), Some(mark)) = (&mut self.repeats, mark) {
-            novelty = repeats.judge(mark, text.as_bytes());
+            novelty = repeats.judge(mark, Fingerprint::of(mark, text.as_bytes(), reading.context));
             reading.decoded.behind += usize::from(repeats.is_going_back());
         }
         let error = match (novelty, content) {

@@ -14,7 +14,7 @@ use tenure_core::flow::{
 
 use super::{
     Mark,
-    history::{Fingerprint, History, Match},
+    history::{BODY_HISTORY, Fingerprint, History, Match},
 };
 use crate::record::Position;
 
@@ -22,8 +22,6 @@ use crate::record::Position;
 const STREAM_HISTORY: usize = 64;
 /// The same for `ingest`, whose senders retry after seconds and overtake each other.
 const INGEST_HISTORY: usize = 1024;
-/// A body or a polled response is remembered as a whole up to this many records, because it may be sent again.
-const BODY_HISTORY: usize = 65_536;
 
 /// What a record is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -48,6 +46,12 @@ pub struct Repeats {
     passed: Option<Highest>,
     history: History,
     connection: Connection,
+    /// The same before the current message.
+    before_message: Connection,
+    /// Two different records with one position have arrived one after the other. Until then, positions look like ids.
+    shares_positions: bool,
+    /// The lowest remembered position of the current and of the previous response to a poll.
+    lowest: [Option<Position>; 2],
     is_ingest: bool,
     is_polled: bool,
     /// The upstream is told where to resume, so it has no reason to replay what is far behind that.
@@ -55,7 +59,7 @@ pub struct Repeats {
 }
 
 /// What the current connection or response has sent.
-#[derive(Debug, Default)]
+#[derive(Clone, Copy, Debug, Default)]
 struct Connection {
     /// A finished message had a position above every earlier one, so the replay is over.
     has_moved_on: bool,
@@ -63,8 +67,11 @@ struct Connection {
     has_caught_up: bool,
     /// The same, perhaps in the current message.
     has_met_start: bool,
-    /// That record was byte for byte the stored one, so this feed does not change what it replays.
-    replays_exactly: bool,
+    latest: Option<Fingerprint>,
+    /// The latest record that was byte for byte a stored one. Another record with its position is no changed copy.
+    replayed: Option<Fingerprint>,
+    /// A record of the current message was taken for a changed copy, because positions looked like ids.
+    has_assumed_ids: bool,
     has_positions: bool,
     /// The latest record was below the highest position, after the connection had moved on.
     is_going_back: bool,
@@ -113,6 +120,9 @@ impl Repeats {
             kept: Highest::at(stored),
             passed: None,
             connection: Connection::default(),
+            before_message: Connection::default(),
+            shares_positions: false,
+            lowest: [None, None],
             is_ingest: spec.source.ingest.is_some(),
             is_polled: spec.source.http.as_ref().is_some_and(|http| http.every.is_some()),
             is_told: is_told_position(spec),
@@ -122,42 +132,86 @@ impl Repeats {
     /// A new connection or response begins, which may replay earlier records.
     pub(super) fn reconnect(&mut self) {
         self.end_body();
-        self.connection = Connection::default();
+        (self.connection, self.before_message) = Default::default();
+        if let Some(lowest) = self.lowest[0].take() {
+            self.lowest[1] = Some(lowest);
+        }
     }
 
     /// Judges a record that the flow wants, and remembers it.
-    pub(super) fn judge(&mut self, mark: &Mark<'_>, record: &[u8]) -> Novelty {
-        let (print, order) = (Fingerprint::of(mark, record), self.kept.compare(mark));
+    pub(super) fn judge(&mut self, mark: &Mark<'_>, print: Fingerprint) -> Novelty {
+        let order = self.kept.compare(mark);
         let is_live = self.connection.has_moved_on || self.is_ingest;
         self.connection.has_positions = true;
         self.connection.is_going_back = is_live && order == Ordering::Less;
-        self.history.add(print);
+        let before = self.connection.latest.replace(print);
+        self.shares_positions |= before.is_some_and(|before| before.has_position_of(print) && before != print);
+        if self.is_polled && self.lowest[0].as_ref().is_none_or(|lowest| !mark.is_above(lowest)) {
+            self.lowest[0].get_or_insert_default().set(&mark.text);
+        }
         if self.passed.is_some() {
             self.pass(mark);
         }
         if order == Ordering::Greater {
+            self.history.add(print, false);
             self.kept.rise(mark);
             return Novelty::Rising;
         }
         let (found, is_highest) = (self.history.find(print), order == Ordering::Equal);
+        // A poll repeats the same records many times, and that must not push the others out.
+        self.history.add(print, self.is_polled && found == Match::Record);
         let novelty = match found {
             Match::Record => Novelty::Repeat,
-            Match::None if self.history.covers(mark) => Novelty::Late,
-            Match::Position
-                if is_highest && self.history.covers(mark) && (is_live || self.connection.replays_exactly) =>
-            {
-                Novelty::Late
-            }
-            Match::None | Match::Position if is_live || self.connection.has_caught_up => Novelty::Unknown,
-            // Some feeds change a field, such as the time of sending, in what they replay.
-            Match::Position if is_highest || self.is_told => Novelty::Unknown,
-            // One record with the stored position was stored for certain. A second one may not have been.
-            Match::None if is_highest && self.connection.has_met_start => Novelty::Unknown,
-            Match::None | Match::Position => Novelty::Repeat,
+            Match::Position => self.judge_known_position(mark, print, is_highest, is_live),
+            Match::None => self.judge_unknown_position(mark, is_highest, is_live),
         };
         self.connection.has_met_start |= is_highest;
-        self.connection.replays_exactly |= is_highest && found == Match::Record;
+        if found == Match::Record {
+            self.connection.replayed = Some(print);
+        }
         novelty
+    }
+
+    /// Another record had this position. This one is a further record, or a copy in which a field has changed.
+    fn judge_known_position(
+        &mut self,
+        mark: &Mark<'_>,
+        print: Fingerprint,
+        is_highest: bool,
+        is_live: bool,
+    ) -> Novelty {
+        let follows_the_other = self.connection.replayed.is_some_and(|other| other.has_position_of(print));
+        // The retry of a webhook may differ from the first try.
+        let may_be_retry = self.is_ingest && !self.shares_positions;
+        if self.history.covers(mark) && (follows_the_other || is_live && is_highest) && !may_be_retry {
+            return Novelty::Late;
+        }
+        if is_live || self.connection.has_caught_up {
+            return Novelty::Unknown;
+        }
+        // The items of a polled list change, as a count of views does.
+        let is_copy = if self.is_polled { !self.shares_positions } else { !is_highest && !self.is_told };
+        self.connection.has_assumed_ids |= is_copy && self.is_polled;
+        if is_copy { Novelty::Repeat } else { Novelty::Unknown }
+    }
+
+    /// No remembered record had this position.
+    fn judge_unknown_position(&self, mark: &Mark<'_>, is_highest: bool, is_live: bool) -> Novelty {
+        // One record with the stored position was stored for certain. A second one may not have been.
+        let is_past_replay = is_live || self.connection.has_caught_up || is_highest && self.connection.has_met_start;
+        let was_missing_before = || self.lowest[1].as_ref().is_some_and(|lowest| mark.is_above(lowest));
+        if self.history.covers(mark) {
+            Novelty::Late
+        } else if is_past_replay || was_missing_before() {
+            Novelty::Unknown
+        } else {
+            Novelty::Repeat
+        }
+    }
+
+    /// True if a later record of the current message has shown that an earlier one was misjudged.
+    pub(super) fn must_read_again(&self) -> bool {
+        self.connection.has_assumed_ids && self.shares_positions
     }
 
     /// Takes the position of a record that the flow does not want, or of an event without data.
@@ -184,13 +238,18 @@ impl Repeats {
         self.connection.has_caught_up = self.connection.has_met_start;
         self.history.end_message();
         let size = if self.is_ingest || self.is_polled { BODY_HISTORY } else { STREAM_HISTORY };
-        self.history.rotate_at(size, self.kept.settled.as_ref());
+        if self.history.rotate_at(size, self.kept.settled.as_ref()) {
+            self.lowest = [None, None];
+        }
+        self.connection.has_assumed_ids = false;
+        self.before_message = self.connection;
         self.passed.as_ref().unwrap_or(&self.kept).settled.as_ref().filter(|_| passed_rose.unwrap_or(kept_rose))
     }
 
     /// Forgets the current message, none of whose records were taken.
     pub(super) fn cancel_message(&mut self) {
         self.history.cancel_message();
+        self.connection = self.before_message;
         self.kept.has_risen = false;
         self.passed.iter_mut().for_each(|passed| passed.has_risen = false);
     }
@@ -199,6 +258,7 @@ impl Repeats {
     pub(super) fn end_body(&mut self) {
         let size = if self.is_ingest { INGEST_HISTORY } else { STREAM_HISTORY };
         self.history.rotate_at(size, self.kept.settled.as_ref());
+        (self.connection.latest, self.connection.replayed) = (None, None);
     }
 
     /// True if the latest record was below a position that its own connection had passed.

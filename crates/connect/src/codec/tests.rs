@@ -273,6 +273,63 @@ fn a_record_that_an_earlier_holder_may_have_stored_is_rejected() {
     assert_eq!(outcomes(Some("5"), "5a 5b 6"), "rxn");
 }
 
+/// The records that a flow with `each` stores and rejects of these responses or bodies, written as for [`outcomes`].
+fn kept_of(source: &str, stored: Option<&str>, messages: &[&str]) -> (String, usize) {
+    let json = format!(
+        r#"{{"id": "a", "source": {source},
+            "codec": {{"ndjson": {{"each": "", "position": {{"at": "/seq", "order": "increasing"}}}}}},
+            "sink": {{"sqlite": {{"path": "x", "table": "t", "columns": {{"name": "/name"}}}}}}}}"#
+    );
+    let spec = serde_json::from_str::<Document>(&json).unwrap().check().unwrap();
+    let (mut decoder, mut batch) = (Decoder::new(&spec, stored.map(|text| Position(text.into()))), Batch::default());
+    for message in messages {
+        let record =
+            |name: &str| format!(r#"{{"seq":{},"name":"{name}"}}"#, name.trim_end_matches(char::is_alphabetic));
+        if spec.source.http.is_some() {
+            decoder.reconnect(None);
+        }
+        let array = format!("[{}]", message.split(' ').map(record).collect::<Vec<_>>().join(","));
+        decode_message(&mut decoder, &array, &mut batch);
+    }
+    let names = batch.rows.iter().map(|row| if let Cell::Text(name) = row.cell(0) { name } else { "" });
+    (names.collect::<Vec<_>>().join(" "), batch.rejected.len())
+}
+
+const POLLED: &str = r#"{"http": {"url": "http://h/?since={position|0}", "every": "1s"}}"#;
+
+#[test]
+fn a_late_item_of_a_polled_list_is_kept() {
+    let list = |without: u64| (1..=100).filter(|n| *n != without).map(|n| n.to_string()).collect::<Vec<_>>().join(" ");
+    let (before, after) = (list(98), list(0));
+    let polls = [&*before, &before, &before, &before, &after, &after];
+    assert_eq!(kept_of(POLLED, None, &polls), (before.clone() + " 98", 0));
+    assert_eq!(kept_of(POLLED, Some("100"), &polls), (String::new(), 1), "an earlier holder may have stored it");
+    assert_eq!(kept_of(POLLED, None, &["1a 2b", "1a 1c 2b", "1a 1c 2b"]), ("1a 2b 1c".into(), 0));
+    assert_eq!(kept_of(POLLED, None, &["2b 1a", "2c 2b 1a", "2c 2b 1a"]), ("2b 1a".into(), 1), "newest first");
+}
+
+#[test]
+fn an_item_of_a_polled_list_may_change() {
+    assert_eq!(kept_of(POLLED, None, &["1a 2a", "1b 2b", "1c 2b 3a"]), ("1a 2a 3a".into(), 0));
+}
+
+#[test]
+fn a_changed_retry_of_a_webhook_is_not_stored_twice() {
+    let ingest = r#"{"ingest": {"token": {"env": "T"}}}"#;
+    assert_eq!(kept_of(ingest, None, &["1a", "1b"]), ("1a".into(), 1));
+    assert_eq!(kept_of(ingest, None, &["1a 1b", "1c"]), ("1a 1b 1c".into(), 0), "this sender shares positions");
+}
+
+#[test]
+fn equal_records_of_different_symbols_are_no_repeats() {
+    let json = r#"{"id": "a", "source": {"tcp": {"address": "x:1"}},
+        "codec": {"ndjson": {"each": "/d", "position": {"at": "/seq", "order": "increasing"}}},
+        "sink": {"sqlite": {"path": "x", "table": "t", "columns": {"symbol": "^/s"}}}}"#;
+    let spec = serde_json::from_str::<Document>(json).unwrap().check().unwrap();
+    let feed = ["A", "B", "B"].map(|symbol| format!("{{\"s\":\"{symbol}\",\"d\":[{{\"seq\":1}}]}}\n")).concat();
+    assert_eq!(decode(&spec, &[feed.as_bytes()]).1.rows, rows([Cell::Text("A"), Cell::Text("B")]));
+}
+
 #[test]
 fn a_record_that_is_older_than_the_history_is_rejected_and_not_dropped() {
     let records: Vec<String> = (2..300).chain([1, 2]).map(|seq| seq.to_string()).collect();

@@ -151,7 +151,7 @@ fn data(spec: &Spec, promise: Promise) -> String {
     }
     let (how_often, repeats) = match (promise.fencing, order(spec)) {
         (Fencing::Enforced, PositionOrder::Increasing) => {
-            ("exactly once", "positions rise, so repeats are dropped; send one POST at a time")
+            ("exactly once", "positions rise, so a body that is sent again unchanged is dropped as a repeat")
         }
         (Fencing::Enforced, PositionOrder::Opaque) => {
             ("at least once", "repeats are dropped only with `order: increasing`")
