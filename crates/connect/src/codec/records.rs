@@ -29,6 +29,8 @@ pub(super) struct Records {
     each: Option<Box<Message>>,
     /// None if positions have no order.
     pub(super) repeats: Option<Box<Repeats>>,
+    /// The latest position of a flow with `where` whose positions have no order. It is empty before the first one.
+    latest: Option<Box<Position>>,
     pub(super) observer: Observer,
     /// The longest element of a message.
     max_record: u32,
@@ -58,10 +60,13 @@ impl Records {
             Codec::Ndjson(codec) => Message::new(codec, &rows.columns).map(Box::new),
             Codec::Lines(_) => None,
         };
+        let repeats = Repeats::above(spec, stored.clone());
+        let filters = matches!(&spec.codec, Codec::Ndjson(codec) if !codec.only.is_empty());
         Records {
             rows,
             each,
-            repeats: Repeats::above(spec, stored),
+            latest: (filters && repeats.is_none()).then(|| Box::new(stored.unwrap_or_default())),
+            repeats,
             observer: Observer::default(),
             max_record: spec.codec.max_record(),
             is_ingest: spec.source.ingest.is_some(),
@@ -181,11 +186,15 @@ impl Records {
             self.observer.odd(SymptomKind::Filtered, text.as_bytes());
             reading.decoded.unwanted += 1;
             reading.batch.rows.pop();
+            if self.latest.as_ref().zip(mark.as_ref()).is_some_and(|(latest, mark)| !mark.may_follow(latest)) {
+                return;
+            }
         } else {
             self.wanted(text, mark.as_ref(), content, reading);
         }
-        if mark.is_some() {
-            reading.last_mark = mark;
+        if let Some(mark) = mark {
+            self.latest.iter_mut().for_each(|latest| latest.set(&mark.text));
+            reading.last_mark = Some(mark);
         }
     }
 

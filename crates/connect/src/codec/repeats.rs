@@ -44,6 +44,9 @@ pub struct Repeats {
     /// Among all records, once one was filtered out. Filtered records may be numbered differently, so only the position
     /// to resume from follows them.
     passed: Option<Highest>,
+    /// A filtered position that a new wanted record was below. Filtered records then seem to be numbered differently,
+    /// and move no position until the wanted ones have passed this.
+    foreign: Option<Position>,
     history: History,
     connection: Connection,
     /// The same before the current message.
@@ -119,6 +122,7 @@ impl Repeats {
             history: History::above(stored.clone()),
             kept: Highest::at(stored),
             passed: None,
+            foreign: None,
             connection: Connection::default(),
             before_message: Connection::default(),
             shares_positions: false,
@@ -148,6 +152,12 @@ impl Repeats {
         self.shares_positions |= before.is_some_and(|before| before.has_position_of(print) && before != print);
         if self.is_polled && self.lowest[0].as_ref().is_none_or(|lowest| !mark.is_above(lowest)) {
             self.lowest[0].get_or_insert_default().set(&mark.text);
+        }
+        if order == Ordering::Greater {
+            self.foreign.take_if(|foreign| mark.is_above(foreign));
+            if let Some(passed) = self.passed.take_if(|passed| passed.compare(mark) == Ordering::Less) {
+                self.foreign = passed.settled;
+            }
         }
         if self.passed.is_some() {
             self.pass(mark);
@@ -216,6 +226,9 @@ impl Repeats {
 
     /// Takes the position of a record that the flow does not want, or of an event without data.
     pub(super) fn pass(&mut self, mark: &Mark<'_>) {
+        if self.foreign.is_some() {
+            return;
+        }
         let kept = &self.kept;
         let passed = self.passed.get_or_insert_with(|| Highest {
             settled: kept.settled.clone(),

@@ -156,6 +156,28 @@ fn only_wanted_records_are_rows_and_the_others_move_the_position_too() {
 }
 
 #[test]
+fn filtered_records_with_their_own_numbering_do_not_capture_the_position() {
+    // A record with `-` is filtered out.
+    let position_after = |order: &str, records: &str| {
+        let codec = format!(
+            r#"{{"ndjson": {{"position": {{"at": "/seq", "order": "{order}"}}, "where": {{"/skip": false}}}}}}"#
+        );
+        let line = |it: &str| format!("{{\"seq\":{},\"skip\":{}}}\n", it.trim_start_matches('-'), it.starts_with('-'));
+        let (_, batch) = decode(&spec(&codec), &[records.split(' ').map(line).collect::<String>().as_bytes()]);
+        batch.position.unwrap().0
+    };
+    for (order, records, position) in [
+        ("opaque", "9 10 -1 -\"ping\"", "10"),
+        ("opaque", "9 -10 -11", "11"),
+        ("increasing", "9 10 -1", "10"),
+        ("increasing", "1 -9000 2 -9001 -9002", "2"),
+        ("increasing", "4 -6 5 7 -8", "8"),
+    ] {
+        assert_eq!(&*position_after(order, records), position, "{order}: {records}");
+    }
+}
+
+#[test]
 fn a_message_that_is_one_value_is_one_record_and_its_lines_are_records_otherwise() {
     let spec = spec(r#"{"ndjson": {}}"#);
     assert_eq!(message(&spec, "{\n  \"seq\": 1\n}\n").1.rows, rows([Cell::Number("1")]));
