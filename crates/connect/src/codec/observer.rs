@@ -1,17 +1,17 @@
 //! What a flow's messages look like lately, so that its reason can quote the upstream.
 
-use tenure_core::flow::symptom::{Symptom, SymptomKind};
+use tenure_core::flow::symptom::{GREETING_RECORDS, Symptom, SymptomKind};
 
 /// How many bytes of a message are quoted.
 const SAMPLE_BYTES: usize = 300;
 /// A connection that closes after so few messages has usually sent an error, even if that looks like a record.
-const GREETING_MESSAGES: u8 = 3;
+const GREETING_MESSAGES: u8 = GREETING_RECORDS as u8;
 
 #[derive(Debug, Default)]
 pub(super) struct Observer {
     symptom: Option<Box<Symptom>>,
-    /// The latest message of this connection, if it may be an error.
-    last_message: Option<Box<str>>,
+    /// The start of this connection's latest message, if that may be an error.
+    last_message: Vec<u8>,
     /// How many messages this connection has sent, up to one more than [`GREETING_MESSAGES`].
     messages: u8,
     has_good_records: bool,
@@ -19,14 +19,17 @@ pub(super) struct Observer {
 
 impl Observer {
     pub(super) fn reconnect(&mut self) {
-        (self.last_message, self.messages) = (None, 0);
+        (self.last_message, self.messages) = (Vec::new(), 0);
     }
 
     /// A message was read. `has_position` is true if it had a record with a position, which no error has.
     pub(super) fn message(&mut self, bytes: &[u8], has_position: bool, is_good: bool) {
         self.messages = (self.messages + 1).min(GREETING_MESSAGES + 1);
         let may_be_error = !has_position && (!is_good || self.is_in_greeting());
-        self.last_message = may_be_error.then(|| sample(bytes).into());
+        self.last_message.clear();
+        if may_be_error {
+            self.last_message.extend(&bytes[..bytes.len().min(SAMPLE_BYTES + 1)]);
+        }
     }
 
     /// True until the connection has sent more than a greeting or an error would be.
@@ -55,9 +58,7 @@ impl Observer {
                 }
             }
             // Heartbeats must not hide what is wrong with the rows or the filter between them.
-            Some(symptom) if !is_about_rows(kind) && (is_about_rows(symptom.kind) || kind == SymptomKind::NoArray) => {
-                ()
-            }
+            Some(symptom) if !is_about_rows(kind) && (is_about_rows(symptom.kind) || kind == SymptomKind::NoArray) => {}
             _ => {
                 let follows_good_records = self.has_good_records;
                 self.symptom = Some(Box::new(Symptom { kind, count: 1, sample: sample(bytes), follows_good_records }));
@@ -69,8 +70,8 @@ impl Observer {
         self.symptom.as_deref()
     }
 
-    pub(super) fn last_message(&self) -> Option<&str> {
-        self.last_message.as_deref()
+    pub(super) fn last_message(&self) -> Option<String> {
+        (!self.last_message.is_empty()).then(|| sample(&self.last_message))
     }
 }
 

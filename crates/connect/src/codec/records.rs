@@ -114,7 +114,9 @@ impl Records {
         }
         decoded.has_moved = self.advance(last_mark.as_ref(), batch);
         decoded.lacks_position = decoded.rows > 0 && last_mark.is_none() && self.rows.has_positions();
-        let is_good = decoded.rows + decoded.repeated > 0 && self.observer.symptom().is_none();
+        // A flow that stores whole lines stores an error like any other line.
+        let is_good =
+            decoded.rows + decoded.repeated > 0 && self.observer.symptom().is_none() && self.rows.has_fields();
         self.observer.message(text.as_bytes(), last_mark.is_some(), is_good);
         decoded
     }

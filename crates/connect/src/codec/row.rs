@@ -71,6 +71,11 @@ impl RowReader {
         self.json.is_some()
     }
 
+    /// True if some column takes a field of the record.
+    pub(super) fn has_fields(&self) -> bool {
+        self.json.as_ref().is_some_and(|json| json.has_field_columns)
+    }
+
     pub(super) fn has_positions(&self) -> bool {
         self.json.as_ref().is_some_and(|json| json.position.is_some())
     }

@@ -6,7 +6,11 @@ use std::{
     time::Duration,
 };
 
-use tenure_core::{flow::Spec, id::FlowId, moment::Moment};
+use tenure_core::{
+    flow::{Spec, supervisor::BACKOFF_MAX},
+    id::FlowId,
+    moment::Moment,
+};
 
 use super::Parts;
 use crate::{codec::Repeats, sink::Claimed};
@@ -21,6 +25,8 @@ pub(super) struct NextRequest {
     pub(super) retry: Duration,
     /// The `ETag` of the previous response, if the next request is the same.
     pub(super) etag: Option<Box<str>>,
+    /// That response had records, so it is a sign of life if it is unchanged.
+    pub(super) had_records: bool,
 }
 
 /// What an attempt leaves.
@@ -60,7 +66,8 @@ impl CarryOvers {
         if left.stored.as_ref() != Some(claimed) {
             (left.repeats, left.request.etag) = (None, None);
         }
-        Some((left.request.clone(), left.ended.after(left.request.retry)))
+        // Nothing explains this wait to a person, and a restart does not end it, so it is no longer than a backoff.
+        Some((left.request.clone(), left.ended.after(left.request.retry.min(BACKOFF_MAX))))
     }
 
     /// To be called once the source is open. Until then everything is kept, because opening may fail.

@@ -9,6 +9,7 @@ use tenure_core::flow::{
     spec::Sink,
     supervisor::{made_progress, next_request},
 };
+use tenure_core::moment::Moment;
 
 use super::{Body, Parts, Start, carry_over::CarryOver, unless_stopped};
 use crate::sink::Claimed;
@@ -55,6 +56,7 @@ impl Body {
         if went_on && is_told_position(spec) {
             requests.next.etag = None;
         }
+        requests.next.had_records = Moment(gauge.last_record.load(Ordering::Relaxed)) >= requests.current.at;
         let has_ended = matches!(&exit, Exit::Failed(reason) if reason.code == Code::SourceClosed);
         if !(std::mem::take(&mut requests.is_complete) && has_ended) {
             return Err(exit);

@@ -2,7 +2,10 @@
 
 use std::{collections::VecDeque, sync::atomic::Ordering, time::Duration};
 
-use tenure_core::{flow::Spec, moment::Moment};
+use tenure_core::{
+    flow::{Spec, symptom::GREETING_RECORDS},
+    moment::Moment,
+};
 
 use super::parts::Parts;
 use crate::{
@@ -308,7 +311,9 @@ impl Intake {
 
     fn note_position(&mut self, decoded: Decoded, parts: &Parts) {
         // An empty position records in the sink that rows came without one. `verify` and `explain` look for it.
-        if decoded.lacks_position && !self.has_position {
+        // The greeting of a quiet feed is no such sign.
+        let is_past_greeting = || self.decoder.symptom().is_some_and(|symptom| symptom.count > GREETING_RECORDS);
+        if decoded.lacks_position && !self.has_position && is_past_greeting() {
             self.pending.position.get_or_insert_default();
         }
         self.has_position |= self.pending.position.is_some();

@@ -113,13 +113,25 @@ impl<'d> Get<'d> {
         // A proxy may end a stream properly in the middle of a line.
         let is_whole = header(CONTENT_LENGTH).is_some() || is_polled && header(TRANSFER_ENCODING).is_some();
         let (end, place) = (if is_whole { End::Record } else { End::Closed }, request::shown(&self.http.url));
-        let etag = if head.status == StatusCode::NOT_MODIFIED { self.etag } else { header(ETAG) };
+        let is_unchanged = head.status == StatusCode::NOT_MODIFIED;
+        let etag = if is_unchanged { self.etag } else { header(ETAG) };
         let etag = etag.filter(|_| is_polled && !self.http.events).map(Box::from);
         // An event stream is always UTF-8.
         let charset = header(CONTENT_TYPE).and_then(charset).filter(|_| !self.http.events);
         let transcoder = charset.filter(|it| !it.is_ascii_compatible()).map(|it| Box::new(it.new_decoder()));
         let charset = charset.filter(|_| transcoder.is_none());
-        Ok(Box::new(ResponseBody { body, framing, end, place, call, has_ended: false, etag, charset, transcoder }))
+        Ok(Box::new(ResponseBody {
+            body,
+            framing,
+            end,
+            place,
+            call,
+            has_ended: false,
+            is_unchanged,
+            etag,
+            charset,
+            transcoder,
+        }))
     }
 
     /// The first answer that is no redirect. Once that has left the flow's server, it goes without headers and certificate.

@@ -81,6 +81,8 @@ pub trait Source: Send {
 pub struct Ending {
     /// It was complete, so the source may be opened again within the same attempt.
     pub is_complete: bool,
+    /// It said that nothing has changed since the previous response.
+    pub is_unchanged: bool,
     /// The pause that an event stream asked for before each further request.
     pub retry: Option<Duration>,
     /// The `ETag` of a complete response to a poll.

@@ -135,10 +135,9 @@ pub fn next_request(flow: &Document, retry: Duration, went_on: bool, lasted: Dur
 /// True if an attempt got its feed further, so that the next one starts without the backoff of earlier failures. Without
 /// positions, a few rows may be an error message, and a short connection may repeat the same snapshot each time.
 pub fn made_progress(flow: &Document, position_moved: bool, stored: u64, lasted: Duration) -> bool {
-    const GREETING_ROWS: u64 = 3;
     match flow.codec.position() {
         Some(_) => position_moved,
-        None => stored > GREETING_ROWS && lasted >= EVERY_MIN,
+        None => stored > super::symptom::GREETING_RECORDS && lasted >= EVERY_MIN,
     }
 }
 

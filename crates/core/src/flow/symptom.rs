@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use super::{Reason, reason::Code, vitals::TOLD_AFTER};
 
+/// This many records at the start of a feed may be a greeting or an error rather than data.
+pub const GREETING_RECORDS: u64 = 3;
 /// After this many such messages a flow shows its notice at once, if it has had no good record.
 const MANY: u64 = 100;
 /// A flow that has had good records needs this many bad ones in a row. Feeds mix in a few status messages.
@@ -46,7 +48,9 @@ impl Symptom {
             (SymptomKind::Filtered, true) => false,
             (_, false) => is_many || is_long,
             (SymptomKind::NoArray, true) => is_long && is_polled,
-            (SymptomKind::NoPosition | SymptomKind::NullRow, true) => is_long && *count >= SEVERAL,
+            (SymptomKind::NoPosition | SymptomKind::NullRow, true) => {
+                is_long && *count >= if is_polled { 2 } else { SEVERAL }
+            }
         };
         let what = match kind {
             SymptomKind::NoPosition => {
@@ -82,7 +86,7 @@ mod tests {
     #[test]
     fn heartbeats_of_a_stream_are_no_symptom_and_errors_of_a_polled_api_are() {
         assert!(!is_due(NoArray, 500, true, 500, false) && !is_due(Filtered, 500, true, 500, false));
-        assert!(is_due(NoArray, 1, true, 10, true));
+        assert!(is_due(NoArray, 1, true, 10, true) && is_due(NullRow, 2, true, 10, true));
         assert!(!is_due(NoPosition, 9, true, 500, false) && is_due(NoPosition, 10, true, 10, false));
     }
 }

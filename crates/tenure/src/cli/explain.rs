@@ -58,11 +58,8 @@ impl Explain {
             return Err(Failure::no_document(&self.files));
         }
         let mut explained: Vec<Explained> = all.found.iter().map(|found| explain(&found.spec)).collect();
-        for (at, reported) in doubts::of_cluster(ask, &all.found) {
-            explained[at].withdraw(&format!("the running flow reports: {reported}"));
-            if explained[at].promise.replay == Replay::Resumes {
-                explained[at].promise.replay = Replay::Depends;
-            }
+        for (explained, doubt) in explained.iter_mut().zip(doubts::about(ask, &all.found)) {
+            doubt.into_iter().for_each(|doubt| explained.withdraw(doubt));
         }
         match format {
             Format::Table => explained.iter().try_for_each(|one| show::line(one.text() + "\n")),
@@ -91,21 +88,28 @@ fn explain(spec: &Spec) -> Explained {
         ("doubt", doubt(strict, spec, promise)),
         ("gaps", gaps(strict)),
     ];
-    let mut explained = Explained {
+    Explained {
         id: spec.id.to_string(),
         path: path(spec),
         promise,
         on_lease_loss: strict,
         because,
         notes: notes(spec, promise),
-    };
-    doubts::of_document(spec).into_iter().for_each(|doubt| explained.withdraw(&doubt));
-    explained
+    }
 }
 
 impl Explained {
     /// Replaces the promise about the data.
-    fn withdraw(&mut self, because: &str) {
+    fn withdraw(&mut self, doubt: doubts::Doubt) {
+        let because = match doubt {
+            doubts::Doubt::Suspected(why) => why,
+            doubts::Doubt::Reported(why) => {
+                if self.promise.replay == Replay::Resumes {
+                    self.promise.replay = Replay::Depends;
+                }
+                format!("the running flow reports: {why}")
+            }
+        };
         self.because[0].1 = format!("no guarantee can be confirmed\nbecause {because}");
     }
 

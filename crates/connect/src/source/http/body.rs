@@ -20,6 +20,7 @@ pub(super) struct ResponseBody {
     pub(super) place: String,
     pub(super) call: Call,
     pub(super) has_ended: bool,
+    pub(super) is_unchanged: bool,
     pub(super) etag: Option<Box<str>>,
     /// An encoding whose line ends are those of ASCII. The codec decodes each record.
     pub(super) charset: Option<&'static Encoding>,
@@ -72,7 +73,12 @@ impl Source for ResponseBody {
 
     fn ending(&self) -> Ending {
         let retry = if let Framing::Events(events) = &self.framing { events.retry } else { None };
-        Ending { is_complete: self.has_ended, retry, etag: self.etag.clone().filter(|_| self.has_ended) }
+        Ending {
+            is_complete: self.has_ended,
+            is_unchanged: self.is_unchanged,
+            retry,
+            etag: self.etag.clone().filter(|_| self.has_ended),
+        }
     }
 
     fn charset(&self) -> Option<&'static Encoding> {

@@ -12,12 +12,14 @@ use crate::{api::views::FlowView, documents::Found};
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A position that no column holds, beside a column whose pointer is almost the same, is probably mistyped.
-pub(super) fn of_document(spec: &Spec) -> Option<String> {
+fn of_document(spec: &Spec) -> Option<String> {
     let position = spec.codec.position()?.pointer();
     let columns = || spec.sink.table().into_iter().flat_map(|table| table.columns.values()).filter_map(Column::pointer);
     let is_near = |column: &&str| {
+        // Records often have both an `/id` and a `/uid`.
+        let is_longer_name = column.len() > position.len() && position.get(1..).is_some_and(|it| column.ends_with(it));
         column.eq_ignore_ascii_case(position)
-            || column.len().max(position.len()) > 3 && strsim::osa_distance(column, position) == 1
+            || column.len().max(position.len()) > 3 && strsim::osa_distance(column, position) == 1 && !is_longer_name
     };
     let near = columns().find(is_near).filter(|_| !columns().any(|column| column == position))?;
     Some(format!(
@@ -26,15 +28,27 @@ pub(super) fn of_document(spec: &Spec) -> Option<String> {
     ))
 }
 
-/// What a cluster reports against the promises of these flows, by their index. Nothing if no cluster answers.
-pub(super) fn of_cluster(ask: &Ask, flows: &[Found]) -> Vec<(usize, String)> {
-    let mut doubts = Vec::new();
+/// Why the promise of a flow may not hold.
+pub(super) enum Doubt {
+    /// The document looks mistyped, and no running flow shows otherwise.
+    Suspected(String),
+    /// The running flow reports this.
+    Reported(String),
+}
+
+/// The doubt about each of these flows, if there is one. A cluster is asked, but need not answer.
+pub(super) fn about(ask: &Ask, flows: &[Found]) -> Vec<Option<Doubt>> {
+    let mut doubts: Vec<_> = flows.iter().map(|found| of_document(&found.spec).map(Doubt::Suspected)).collect();
     let _no_cluster = asking(ask, async |client| {
         let all = async {
-            for (at, Found { spec, .. }) in flows.iter().enumerate() {
+            for (Found { spec, .. }, doubt) in flows.iter().zip(&mut doubts) {
                 match client.get::<FlowView>(&["v1", "flows", spec.id.as_str()], &[]).await {
-                    Ok(view) => doubts.extend(reported(spec, &view).map(|doubt| (at, doubt))),
-                    Err(super::Failure::NotFound(_)) => (),
+                    // The file may be a corrected version of what runs.
+                    Ok(view) if serde_json::to_value(&spec.codec).is_ok_and(|it| it == view.spec["codec"]) => {
+                        doubt.take_if(|_| view.position.is_some());
+                        *doubt = reported(&view).map(Doubt::Reported).or(doubt.take());
+                    }
+                    Ok(_) | Err(super::Failure::NotFound(_)) => (),
                     Err(failure) => return Err(failure),
                 }
             }
@@ -45,9 +59,7 @@ pub(super) fn of_cluster(ask: &Ask, flows: &[Found]) -> Vec<(usize, String)> {
     doubts
 }
 
-fn reported(spec: &Spec, view: &FlowView) -> Option<String> {
-    // The file may be a corrected version of what runs.
-    serde_json::to_value(&spec.codec).ok().filter(|codec| *codec == view.spec["codec"])?;
+fn reported(view: &FlowView) -> Option<String> {
     let stores_nothing = view.rates.as_ref().is_none_or(|rates| rates.settled == 0);
     let reason = view.line.reason.as_ref().filter(|reason| match Code::named(&reason.code) {
         Some(Code::Notice | Code::CountsAnew | Code::Incomplete) => true,

@@ -3,6 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use tenure_core::flow::symptom::GREETING_RECORDS;
+
 use super::{
     super::{
         finding::{Finding, some_of},
@@ -29,8 +31,10 @@ impl<'a> CheckedRows<'a> {
             let has_rows =
                 !self.tallies.is_empty() && !self.aside.get(&known.id).is_some_and(|it| it.may_be_all(fence.seq));
             // A node writes an empty position for such rows. One of release 0.2.0 writes none, as a fresh start does.
-            let is_missing =
-                fence.position.as_deref().map_or(fence.seq > 0 && fence.origin == 0 && has_rows, str::is_empty);
+            let is_missing = fence
+                .position
+                .as_deref()
+                .map_or(fence.seq > GREETING_RECORDS as i64 && fence.origin == 0 && has_rows, str::is_empty);
             let what = "rows were stored without a position, so each reconnect can store them again";
             let remedy = "check the codec's `position`, and see `tenure flow why`";
             let finding = Finding::violation("no_position", &self.table.name, what, remedy).of(&known.id);

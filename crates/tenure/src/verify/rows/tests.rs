@@ -265,7 +265,7 @@ fn what_a_feed_without_a_position_sent_while_nobody_read_is_a_note() {
 #[test]
 fn rows_without_the_position_that_their_flow_names_are_a_violation() {
     for position in [None, Some(String::new())] {
-        let fences = [("f".to_owned(), Fence { position, ..fence("f", 1, 3) })].into();
+        let fences = [("f".to_owned(), Fence { position, seq: 9, ..fence("f", 1, 3) })].into();
         assert_eq!(weights(&judged(&table(None, &["f"]), &[1, 2], &fences, kept(0, &[]))), [("no_position", true)]);
     }
 }

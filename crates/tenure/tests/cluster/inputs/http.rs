@@ -73,8 +73,11 @@ async fn a_charset_is_decoded_and_an_unchanged_response_is_stored_once() {
         let head = "200 OK\r\netag: \"1\"\r\ncontent-type: application/json; charset=iso-8859-1";
         client.respond(head, b"{\"city\":\"K\xf6ln\"}");
     });
-    let node = Node::running(&polled(&upstream, json!({ "city": "/city" }))).await;
-    node.until("the fourth poll", async || upstream.requests().len() >= 4).await;
+    let mut document = polled(&upstream, json!({ "city": "/city" }));
+    document["supervision"] = json!({ "freshness": "6s" });
+    let node = Node::running(&document).await;
+    node.until("the tenth poll", async || upstream.requests().len() >= 10).await;
+    assert_eq!(node.view().await["reason"], Value::Null, "an unchanged response is a sign of life");
     assert_eq!(node.select("city", "t"), ["Köln"]);
     assert_eq!(header(&upstream.requests()[0], "connection"), Some("close"));
 }

@@ -70,6 +70,17 @@ async fn the_last_line_before_a_close_is_quoted_and_is_no_row() {
 }
 
 #[tokio::test]
+async fn the_last_line_of_a_plain_text_feed_is_quoted() {
+    let upstream = Upstream::start(|mut client| {
+        client.line();
+        client.send("a\nb\nc\nd\nERR session expired\n");
+    });
+    let mut document = flow(upstream.tcp(), json!({}), json!({}));
+    document["codec"] = json!({ "lines": {} });
+    Node::running(&document).await.reports("its last message was: ERR session expired").await;
+}
+
+#[tokio::test]
 async fn a_finite_feed_with_a_record_that_no_receiver_got_is_not_complete() {
     let receiver = answering("");
     let config = "[exec.export]\ncommand = ['printf', '{\"seq\":1}\\nnot json\\n{\"seq\":2}\\n']";
