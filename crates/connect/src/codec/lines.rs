@@ -63,7 +63,16 @@ impl Framer {
     /// Starts a message or a request body. Each has its own line ends, because each may come from another sender.
     pub(super) fn start_message(&mut self, bytes: &[u8]) {
         if self.unfinished() == 0 {
-            self.end = (!self.is_json && memchr(b'\n', bytes).is_some()).then_some(b'\n');
+            // In text, a carriage return may be part of a record, as in HL7, unless the message ends with one.
+            self.end = (!self.is_json && !bytes.ends_with(b"\r")).then_some(b'\n');
+            self.look_ahead(bytes);
+        }
+    }
+
+    /// If these coming bytes of text have a line feed, the carriage returns before it end no line.
+    pub(super) fn look_ahead(&mut self, bytes: &[u8]) {
+        if !self.is_json && self.end.is_none() && memchr(b'\n', bytes).is_some() {
+            self.end = Some(b'\n');
         }
     }
 

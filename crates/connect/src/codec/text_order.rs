@@ -49,7 +49,8 @@ fn as_counters(a: &[u8], b: &[u8]) -> Option<Ordering> {
     let length = |text: &[u8], is_part: fn(&u8) -> bool| text[start..].iter().take_while(|it| is_part(it)).count();
     let digits = [a, b].map(|text| length(text, u8::is_ascii_digit));
     let words = [a, b].map(|text| length(text, u8::is_ascii_alphanumeric));
-    let is_fraction_of_a_second = matches!(a[..start], [.., b':', _, _, b'.' | b',']);
+    let is_fraction_of_a_second =
+        matches!(a[..start], [.., b':', _, _, b'.' | b','] | [.., b'T', _, _, _, _, _, _, b'.' | b',']);
     let is_counter = !digits.contains(&0) && words[0] != words[1] && (a.len() != b.len() || digits == words);
     if !is_counter || is_fraction_of_a_second {
         return None;
@@ -86,6 +87,7 @@ mod tests {
         assert_rising(&["1700000000000-9", "1700000000000-10", "1700000000001-0"]);
         assert_rising(&["evt_9", "evt_10", "evt_100"]);
         assert_rising(&["b9", "b10"]);
+        assert_rising(&["20260101T100000.25Z", "20260101T100000.5Z"]);
         assert_rising(&["bin.000003:998", "bin.000003:1154", "bin.000004:4"]);
         assert_rising(&["2026-1-9", "2026-1-10", "2026-10-1"]);
     }

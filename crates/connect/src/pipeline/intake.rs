@@ -241,6 +241,7 @@ impl Intake {
 
     fn records(&mut self, bytes: &[u8], end: End, total: &mut Decoded) -> Option<usize> {
         let mut input = bytes;
+        self.decoder.look_ahead(bytes);
         while let Some(decoded) = self.decoder.next(&mut input, &mut self.pending) {
             *total += decoded;
             self.weigh(decoded);

@@ -87,4 +87,8 @@ async fn plain_lines_may_end_with_a_carriage_return() {
     let mut document = flow(upstream.tcp(), json!({}), json!({ "line": "" }));
     document["codec"] = json!({ "lines": {} });
     assert_eq!(Node::running(&document).await.rows("line", 3).await, ["one", "two", "three"]);
+
+    let upstream = Upstream::sending("MSH|1\rPID|1\nMSH|2\rPID|2\n");
+    document["source"] = upstream.tcp();
+    assert_eq!(Node::running(&document).await.rows("line", 2).await, ["MSH|1\rPID|1", "MSH|2\rPID|2"]);
 }
