@@ -19,7 +19,23 @@ pub(crate) enum Reading {
 
 /// Reads the date in a text; none if it has no date of this kind. A date with dots is always read day first. Other
 /// dates are read in the given order, or without one in the only order that gives a real day.
+/// An array or a range may have several.
 pub(crate) fn read(text: &str, order: Option<DateOrder>) -> Option<Reading> {
+    if !text.trim_start().starts_with(['{', '[', '(']) {
+        return read_one(text, order);
+    }
+    let (mut iso, mut has_date) = (String::with_capacity(text.len()), false);
+    for part in text.split_inclusive(['{', '[', '(', ',', '"']) {
+        match read_one(part, order) {
+            Some(Reading::Iso(part)) => (iso, has_date) = (iso + &part, true),
+            Some(other) => return Some(other),
+            None => iso.push_str(part),
+        }
+    }
+    has_date.then_some(Reading::Iso(iso))
+}
+
+fn read_one(text: &str, order: Option<DateOrder>) -> Option<Reading> {
     let (span, separator, [first, second, year]) = find(text)?;
     let has_century = year.len() == 4;
     let [first, second, year]: [u32; 3] = [first, second, year].map(|digits| digits.parse().unwrap_or_default());
@@ -44,7 +60,7 @@ fn find(text: &str) -> Option<(Range<usize>, char, [&str; 3])> {
     let starts_word = |at: &usize| *at == 0 || matches!(bytes[at - 1], b' ' | b'\t');
     let mut starts = (0..bytes.len().min(MAX_OFFSET)).filter(|at| bytes[*at].is_ascii_digit()).filter(starts_word);
     let (start, (length, separator, numbers)) = starts.find_map(|at| Some((at, three_numbers(&text[at..])?)))?;
-    let is_date = numbers[0].len() <= 2 && numbers[1].len() <= 2 && matches!(numbers[2].len(), 2 | 4);
+    let is_date = numbers[0].len() <= 2 && numbers[1].len() <= 2 && matches!(numbers[2].len(), 1 | 2 | 4);
     is_date.then_some((start..start + length, separator, numbers))
 }
 
@@ -95,6 +111,13 @@ mod tests {
         assert_eq!([read("13/01/2026", None), read("01/13/2026", None)], [iso("2026-01-13"), iso("2026-01-13")]);
         assert_eq!(read("03/03/2026", None), iso("2026-03-03"));
         assert_eq!(read("13/01/2026", Some(Mdy)), Some(Reading::Impossible));
+    }
+
+    #[test]
+    fn every_date_of_an_array_or_a_range_is_read() {
+        assert_eq!(read("{05.01.2026,NULL,\"6.1.6 10:00\"}", None), iso("{2026-01-05,NULL,\"2006-01-06 10:00\"}"));
+        assert_eq!(read("[05/01/2026, 06/02/2026)", Some(Dmy)), iso("[2026-01-05, 2026-02-06)"));
+        assert_eq!(read("[[\"13/01/2026\"],[\"05/01/2026\"]]", None), Some(Reading::Ambiguous));
     }
 
     #[test]

@@ -17,7 +17,7 @@ impl DateColumns {
         DateColumns(columns.filter_map(|(at, column)| Some((at, column.date_order()?))).collect())
     }
 
-    /// Rewrites the dates of the last row, also those in an array of texts.
+    /// Rewrites the dates of the last row, also those in an array or a range.
     pub(super) fn rewrite(&self, rows: &mut Rows) -> Result<(), String> {
         for &(column, order) in &self.0 {
             match rows.row(rows.len() - 1).cell(column) {
@@ -25,9 +25,8 @@ impl DateColumns {
                     let iso = as_iso(text, order)?;
                     rows.set(column, Cell::Text(&iso));
                 }
-                Cell::Json(json) if let Ok(texts) = serde_json::from_str::<Vec<Option<String>>>(json) => {
-                    let each = texts.iter().map(|text| text.as_ref().map(|text| as_iso(text, order)).transpose());
-                    let array = serde_json::Value::from(each.collect::<Result<Vec<_>, _>>()?).to_string();
+                Cell::Json(json) if json.starts_with('[') => {
+                    let array = as_iso(&json.replace("\\/", "/"), order)?;
                     rows.set(column, Cell::Json(&array));
                 }
                 Cell::Null | Cell::Bool(_) | Cell::Number(_) | Cell::Json(_) => (),

@@ -19,6 +19,7 @@ pub(super) struct RowReader {
     json: Option<Json>,
     /// The place of each column in a record; the empty one is the whole record. None for a parameter.
     pub(super) columns: Box<[Option<Box<str>>]>,
+    dates: DateColumns,
     /// The columns that hold a parameter, with its value.
     params: Box<[(usize, Box<str>)]>,
     /// Of the first 64 columns those that were empty in every row so far, a bit each; and in how many rows.
@@ -33,7 +34,6 @@ struct Json {
     position: Option<Box<str>>,
     has_sessions: bool,
     conditions: Box<[Values]>,
-    dates: DateColumns,
     /// Some column takes a field of the record.
     has_field_columns: bool,
     /// Some column takes the whole record, or the whole message.
@@ -61,10 +61,10 @@ impl RowReader {
         let columns = columns(&spec.sink);
         let json = match &spec.codec {
             Codec::Lines(_) => None,
-            Codec::Ndjson(codec) => Some(Json::new(&columns, codec, &spec.sink)),
+            Codec::Ndjson(codec) => Some(Json::new(&columns, codec)),
         };
         let empty = u64::MAX.checked_shr(64_u32.saturating_sub(columns.len() as u32)).unwrap_or(0);
-        RowReader { json, columns, params: params(spec), empty, rows: 0 }
+        RowReader { json, columns, dates: DateColumns::of(&spec.sink), params: params(spec), empty, rows: 0 }
     }
 
     pub(super) fn is_json(&self) -> bool {
@@ -104,9 +104,18 @@ impl RowReader {
                     rows.set(column, Cell::Text(text));
                 }
             }
-            return Record { mark: None, content: Content::Row };
+            return Record {
+                mark: None,
+                content: self.dates.rewrite(rows).map_or_else(Content::Unfit, |()| Content::Row),
+            };
         };
-        json.read(text, rows, max_weight).unwrap_or_else(|error| Record { mark: None, content: Content::Unfit(error) })
+        match json.read(text, rows, max_weight) {
+            Ok(record @ Record { content: Content::Unwanted, .. }) => record,
+            Ok(Record { mark, content }) => {
+                Record { mark, content: self.dates.rewrite(rows).map_or_else(Content::Unfit, |()| content) }
+            }
+            Err(error) => Record { mark: None, content: Content::Unfit(error) },
+        }
     }
 
     /// Looks at the last row. Costs nothing once every column has had a value.
@@ -125,7 +134,7 @@ impl RowReader {
 }
 
 impl Json {
-    fn new(columns: &[Option<Box<str>>], codec: &Ndjson, sink: &Sink) -> Json {
+    fn new(columns: &[Option<Box<str>>], codec: &Ndjson) -> Json {
         let mut places = Places::default();
         let own = columns.iter().enumerate().filter_map(|(column, place)| Some((column, place.as_ref()?)));
         let own = own.filter(|(_, place)| around(place).is_none());
@@ -147,7 +156,6 @@ impl Json {
             position: position.map(Box::from),
             has_sessions: session.is_some(),
             conditions: only.map(|(_, values)| values.clone()).collect(),
-            dates: DateColumns::of(sink),
             has_field_columns: columns.iter().flatten().any(|place| place.starts_with('/')),
             has_record_column: columns.iter().flatten().any(|place| matches!(&**place, "" | "^")),
         }
@@ -180,7 +188,7 @@ impl Json {
             }
             Fields::Missing => Content::Unfit("the record has none of the columns' fields".to_owned()),
         };
-        Ok(Record { mark, content: self.dates.rewrite(rows).map_or_else(Content::Unfit, |()| content) })
+        Ok(Record { mark, content })
     }
 }
 

@@ -31,6 +31,8 @@ pub(super) enum Takes {
     One(Kind),
     /// An array of them; none means that only the server can read its elements.
     Array(Option<Kind>),
+    /// A range of dates or times, or several. The server reads it, but not its days and months.
+    TimeRange,
     /// Something that only the server can read. It gets the text, and judges it.
     Any,
 }
@@ -60,6 +62,8 @@ impl SqlType {
     pub(super) fn takes(&self) -> Takes {
         match &self.element {
             Some((oid, reader)) => Takes::Array(Kind::of(*oid, self.modifier, reader)),
+            // tsrange, tstzrange, daterange, and their multiranges.
+            None if matches!(self.oid, 3908 | 3910 | 3912 | 4533..=4535) => Takes::TimeRange,
             None => Kind::of(self.oid, self.modifier, &self.reader).map_or(Takes::Any, Takes::One),
         }
     }

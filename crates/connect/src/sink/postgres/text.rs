@@ -65,6 +65,7 @@ pub(super) fn text_cell(cell: Cell<'_>, takes: Takes) -> Result<Option<Cow<'_, s
     match takes {
         Takes::One(kind) => one(cell, kind).map(Some),
         Takes::Array(kind) => array(cell, kind).map(Some),
+        Takes::TimeRange => with_dates(cell).map(Some),
         Takes::Any => any(cell).map(Some),
     }
 }
@@ -76,19 +77,33 @@ fn any(cell: Cell<'_>) -> Result<Cow<'_, str>, String> {
     if text.contains('\0') { Err(format!("{} holds a NUL character", shown(cell))) } else { Ok(text) }
 }
 
+/// The same for text with dates. Only those with two readings are left as they are.
+fn with_dates(cell: Cell<'_>) -> Result<Cow<'_, str>, String> {
+    match words(cell).and_then(|text| dates::read(text, None)) {
+        Some(Reading::Iso(iso)) => any(Cell::Text(&iso)).map(|text| text.into_owned().into()),
+        Some(Reading::Impossible) => Err(format!("{} is not a date; a date with dots is read day first", shown(cell))),
+        Some(Reading::Ambiguous) | None => any(cell),
+    }
+}
+
+fn is_time(kind: Kind) -> bool {
+    matches!(kind, Kind::Timestamp | Kind::TimestampTz | Kind::Date)
+}
+
 /// True if the server may know this way to write a time.
 pub(super) fn is_for_the_server(cell: Cell<'_>, kind: Kind) -> bool {
-    let is_time = matches!(kind, Kind::Timestamp | Kind::TimestampTz | Kind::Date);
-    is_time && words(cell).is_some_and(timestamp::may_be_one)
+    is_time(kind) && words(cell).is_some_and(timestamp::may_be_one)
 }
 
 /// A date in the cell whose day and month the server tells apart by its `DateStyle` alone.
 pub(super) fn ambiguous_date(cell: Cell<'_>, takes: Takes) -> Option<&str> {
-    let (Takes::One(kind) | Takes::Array(Some(kind)), Cell::Text(text) | Cell::Json(text)) = (takes, cell) else {
-        return None;
+    let has_dates = match takes {
+        Takes::One(kind) | Takes::Array(Some(kind)) => is_time(kind),
+        Takes::TimeRange => true,
+        Takes::Array(None) | Takes::Any => false,
     };
-    let is_time = matches!(kind, Kind::Timestamp | Kind::TimestampTz | Kind::Date);
-    is_time.then(|| text.split(['"', '{', ',']).find(|it| dates::read(it, None) == Some(Reading::Ambiguous)))?
+    let (Cell::Text(text) | Cell::Json(text)) = cell else { return None };
+    (has_dates && dates::read(text, None) == Some(Reading::Ambiguous)).then_some(text)
 }
 
 /// Text without its quotes, everything else as it was written.
@@ -98,14 +113,7 @@ fn plain(cell: Cell<'_>) -> Cow<'_, str> {
 
 fn one(cell: Cell<'_>, kind: Kind) -> Result<Cow<'_, str>, String> {
     if let Err(wrong) = binary_cell(cell, kind, &mut Vec::new()) {
-        if !is_for_the_server(cell, kind) {
-            return Err(wrong);
-        }
-        return match words(cell).and_then(|text| dates::read(text, None)) {
-            Some(Reading::Iso(iso)) => any(Cell::Text(&iso)).map(|text| text.into_owned().into()),
-            Some(Reading::Impossible) => Err(format!("{wrong}; a date with dots is read day first")),
-            Some(Reading::Ambiguous) | None => any(cell),
-        };
+        return if is_for_the_server(cell, kind) { with_dates(cell) } else { Err(wrong) };
     }
     // It fits, so each of these is there.
     let text = match kind {
@@ -128,6 +136,7 @@ fn one(cell: Cell<'_>, kind: Kind) -> Result<Cow<'_, str>, String> {
 /// A JSON array as the server writes arrays: `{1,NULL,"a b"}`. A text is taken for one that is written so.
 fn array(cell: Cell<'_>, kind: Option<Kind>) -> Result<Cow<'_, str>, String> {
     match cell {
+        Cell::Text(text) if kind.is_some_and(is_time) && text.trim_ascii_start().starts_with('{') => with_dates(cell),
         Cell::Text(text) if kind.is_none() || text.trim_ascii_start().starts_with(['{', '[']) => any(cell),
         Cell::Json(json) if json.starts_with('[') => {
             let mut out = String::with_capacity(json.len() + 2);

@@ -35,6 +35,23 @@ async fn day_and_month_are_never_swapped_in_silence() {
 }
 
 #[tokio::test]
+async fn dates_with_dots_in_arrays_ranges_and_plain_lines_are_read_day_first() {
+    let postgres = Postgres::start();
+    let url = postgres.database();
+    let columns =
+        json!({ "days": { "at": "/days", "type": "date[]" }, "stay": { "at": "/stay", "type": "daterange" } });
+    let node = Node::running(&into(&url, "t", columns)).await;
+    assert_eq!(node.post(r#"{"days": "{05.01.2026}", "stay": "[05.01.2026,06.02.2026)"}"#).await.0, 204);
+    assert_eq!(postgres.sql(&url, "SELECT days::text || stay FROM t"), "{2026-01-05}[2026-01-05,2026-02-06)");
+
+    let url = postgres.database();
+    let mut document = into(&url, "t", json!({ "day": { "at": "", "type": "date", "date_order": "dmy" } }));
+    document["codec"] = json!({ "lines": {} });
+    assert_eq!(Node::running(&document).await.post("05/01/2026").await.0, 204);
+    assert_eq!(postgres.sql(&url, "SELECT day FROM t"), "2026-01-05");
+}
+
+#[tokio::test]
 async fn arrays_and_types_of_a_schema_are_types() {
     let postgres = Postgres::start();
     let url = postgres.database();
