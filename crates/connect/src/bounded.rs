@@ -6,12 +6,21 @@ use std::{
     path::Path,
 };
 
+use rustix::fs::{Mode, OFlags};
+
 /// The content of a file.
 ///
 /// # Errors
 /// It cannot be read, or is longer than `limit` bytes.
 pub fn read_file(path: impl AsRef<Path>, limit: usize) -> io::Result<Vec<u8>> {
     read(File::open(path)?, limit)
+}
+
+/// The same for a file that a flow names. A named pipe without a writer is empty, and does not block the thread.
+pub(crate) fn read_without_waiting(path: &str, limit: usize) -> io::Result<Vec<u8>> {
+    let file = rustix::fs::open(path, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())?;
+    rustix::fs::fcntl_setfl(&file, OFlags::empty())?;
+    read(File::from(file), limit)
 }
 
 /// The same for any stream.

@@ -26,7 +26,8 @@ pub fn own(
     let unusable = |error: &dyn fmt::Display| {
         format!("{key_name} {key}: {error}; if it is encrypted: openssl pkey -in {key} -out plain.key")
     };
-    let text = bounded::read_file(key, MAX_FILE_BYTES).map_err(|error| format!("{key_name} {key}: {error}"))?;
+    let text =
+        bounded::read_without_waiting(key, MAX_FILE_BYTES).map_err(|error| format!("{key_name} {key}: {error}"))?;
     let secret = PrivateKeyDer::from_pem_slice(&text).map_err(|error| unusable(&error))?;
     let secret = provider.key_provider.load_private_key(secret).map_err(|error| unusable(&error))?;
     let own = CertifiedKey::new(certificates(cert_name, certificate)?, secret);
@@ -44,7 +45,8 @@ pub fn own(
 /// # Errors
 /// It cannot be read, or there is none.
 pub fn certificates(parameter: &str, file: &str) -> Result<Vec<CertificateDer<'static>>, String> {
-    let text = bounded::read_file(file, MAX_FILE_BYTES).map_err(|error| format!("{parameter} {file}: {error}"))?;
+    let text =
+        bounded::read_without_waiting(file, MAX_FILE_BYTES).map_err(|error| format!("{parameter} {file}: {error}"))?;
     let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
     match read {
         Ok(read) if read.is_empty() => Err(format!("{parameter} {file}: it holds no certificate")),

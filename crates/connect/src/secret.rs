@@ -62,8 +62,8 @@ fn read_variable(name: &str) -> Result<String, String> {
 }
 
 fn read_file(path: &str) -> Result<String, String> {
-    let bytes =
-        bounded::read_file(path, MAX_FILE_BYTES).map_err(|error| format!("cannot be read on this node: {error}"))?;
+    let bytes = bounded::read_without_waiting(path, MAX_FILE_BYTES)
+        .map_err(|error| format!("cannot be read on this node: {error}"))?;
     let text = encoding::text_of(&bytes).ok_or("is not text; save it as UTF-8")?;
     check_not_protected(Some(path), text.as_bytes()).map(|()| text.into_owned())
 }
@@ -136,6 +136,14 @@ mod tests {
         for saved in [&b"\xef\xbb\xbfkey\r\n"[..], b"\xff\xfek\0e\0y\0\r\0\n\0"] {
             assert_eq!(in_file(saved).unwrap(), "key");
         }
+    }
+
+    #[test]
+    fn a_named_pipe_without_a_writer_does_not_block() {
+        let dir = tempfile::tempdir().unwrap();
+        let pipe = dir.path().join("pipe");
+        assert!(std::process::Command::new("mkfifo").arg(&pipe).status().unwrap().success());
+        assert_eq!(resolve(&Secret::File(pipe.to_str().unwrap().into())).unwrap_err().code, Code::SecretMissing);
     }
 
     #[test]

@@ -74,11 +74,12 @@ impl SourceSecrets {
         Reason::new(reason.code, self.hidden(reason.detail))
     }
 
-    /// The same for a rejected record, which may be the upstream's error message.
+    /// The same for a rejected record, which may be the upstream's error message. It may also be the only copy of a
+    /// customer's data, so the host and the path of a secret URL stay.
     pub(crate) fn take_out_of(&self, rejected: &mut Rejected) {
         let mut raw = Vec::with_capacity(rejected.raw.len());
         for chunk in rejected.raw.utf8_chunks() {
-            raw.extend(self.hidden(chunk.valid().to_owned()).as_bytes());
+            raw.extend(self.without(chunk.valid().to_owned(), credentials).as_bytes());
             raw.extend(chunk.invalid());
         }
         rejected.length = rejected.length - rejected.raw.len() as u64 + raw.len() as u64;
@@ -87,12 +88,18 @@ impl SourceSecrets {
     }
 
     /// The text with the names of secrets in their places.
-    pub(crate) fn hidden(&self, mut text: String) -> String {
+    pub(crate) fn hidden(&self, text: String) -> String {
+        self.without(text, |value| [value, ""])
+    }
+
+    /// Replaces each secret, and the parts of the pieces of it that `pieces` selects.
+    fn without(&self, mut text: String, pieces: fn(&str) -> [&str; 2]) -> String {
         // Shorter ones are no secrets, and stand in other words.
         for Known { name, value, .. } in self.0.iter().filter(|known| known.value.len() >= 4) {
             let in_json = serde_json::Value::from(value.as_str()).to_string();
             // Of a URL or a `Bearer KEY` an upstream repeats a part.
-            let parts = value.split([' ', '/', '?', '&', '=', ':', '@']).filter(|part| part.len() >= TELLING);
+            let parts = pieces(value).into_iter().flat_map(|piece| piece.split([' ', '/', '?', '&', '=', ':', '@']));
+            let parts = parts.filter(|part| part.len() >= TELLING);
             for value in [&percent::component(value), &in_json[1..in_json.len() - 1], value] {
                 text = text.replace(value, &format!("{{{name}}}"));
             }
@@ -108,6 +115,12 @@ impl SourceSecrets {
     pub(super) fn guard(self, source: Box<dyn Source>) -> Box<dyn Source> {
         if self.0.is_empty() { source } else { Box::new(Guarded { source, secrets: self }) }
     }
+}
+
+/// The login and the query of a URL; all of any other secret.
+fn credentials(secret: &str) -> [&str; 2] {
+    let Some((_, rest)) = secret.split_once("://") else { return [secret, ""] };
+    [rest.split_once('@').map_or("", |(login, _)| login), rest.split_once('?').map_or("", |(_, query)| query)]
 }
 
 /// Replaces the secret, and any beginning of it that tells something: long answers are cut before they get here.
@@ -211,5 +224,15 @@ mod tests {
         let mut rejected = Rejected::new("not JSON", b"ERR \xff bad login: AUTH hunter2-secret");
         secrets.take_out_of(&mut rejected);
         assert_eq!(rejected, Rejected::new("not JSON", b"ERR \xff bad login: AUTH {pw}"));
+    }
+
+    #[test]
+    fn a_rejected_record_keeps_the_words_of_a_secret_url() {
+        let value = "https://api.example.com/v1/instruments?key=k3y-0123456789".to_owned();
+        let secrets =
+            SourceSecrets([Known { name: "u".to_owned(), place: Secret::Value(value.clone()), value }].into());
+        let mut rejected = Rejected::new("x", b"instruments of api.example.com, k3y-0123456789");
+        secrets.take_out_of(&mut rejected);
+        assert_eq!(&*rejected.raw, b"instruments of api.example.com, {u}");
     }
 }

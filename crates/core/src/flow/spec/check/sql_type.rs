@@ -3,8 +3,8 @@
 /// Nodes of release 0.2.0 accept no longer type.
 const MAX_LENGTH: usize = 63;
 
-/// Words that start an expression, or that refer to another table.
-const FORBIDDEN_WORDS: [&str; 6] = ["as", "check", "default", "generated", "references", "select"];
+/// Words that start an expression, that refer to another table, or that make SQLite drop rows (`on conflict`).
+const FORBIDDEN_WORDS: [&str; 7] = ["as", "check", "conflict", "default", "generated", "references", "select"];
 
 /// True for words, such as `double precision` or `bigint primary key`, with these parts: a schema before the first
 /// word, one list of modifiers such as `(10,2)` or `(Point,4326)`, and array brackets.
@@ -74,6 +74,7 @@ mod tests {
             "int check (false)",
             "int references other",
             "int as (1)",
+            "int unique on conflict replace",
             "text[",
             "text[a]",
             "text]",
