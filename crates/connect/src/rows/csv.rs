@@ -55,8 +55,11 @@ fn separator(text: &str) -> Result<char, String> {
         ));
     }
     let wider = SEPARATORS.into_iter().filter_map(|it| record(it, 1)).find(|second| second.filled() > 1);
+    // `id,` may name one column before an unnamed one with notes.
+    let is_title =
+        |first: &Record<'_>| first.filled() == 1 && (first.fields.len() == 1 || first.fields[0].text.contains(' '));
     match (record(best, 0), wider) {
-        (Some(first), Some(second)) if first.filled() == 1 => Err(format!(
+        (Some(first), Some(second)) if is_title(&first) => Err(format!(
             "line {} has one field, and line {} has {}{TITLE_HINT}",
             first.line,
             second.line,
@@ -127,8 +130,10 @@ impl<'t> Records<'t> {
         if let Some(opened) = self.rest.trim_start_matches(is_padding).strip_prefix('"') {
             let closed =
                 closing_quote(opened).map(|at| (&opened[..at], opened[at + 1..].trim_start_matches(is_padding)));
+            // No program writes a space before a quote, so a person has typed it, and did not mean it to span rows.
+            let is_stray = |inner: &str| !self.rest.starts_with('"') && inner.contains(['\r', '\n']);
             match closed {
-                Some((inner, rest)) if rest.chars().next().is_none_or(ends) => {
+                Some((inner, rest)) if rest.chars().next().is_none_or(ends) && !is_stray(inner) => {
                     self.line += line_breaks(inner);
                     self.rest = rest;
                     return Ok(Field { text: inner.trim().replace("\"\"", "\"").into(), is_quoted: true });

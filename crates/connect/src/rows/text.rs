@@ -72,7 +72,8 @@ fn decoded(bytes: &[u8]) -> Result<Cow<'_, str>, String> {
 /// True if all of it is UTF-8, or so much that one stray byte must not change every other row's letters.
 fn is_utf8(bytes: &[u8]) -> bool {
     // In Windows-1252, a letter before a typographic mark, as in `ß“`, happens to be UTF-8 for a rare character.
-    let is_common = |c: char| matches!(c, '\u{a0}'..='\u{17f}' | '\u{2000}'..='\u{2bff}' | '\u{fe00}'..);
+    let is_common =
+        |c: char| matches!(c, '\u{a0}'..='\u{21b}' | '\u{1e00}'..='\u{1eff}' | '\u{2000}'..='\u{2bff}' | '\u{fe00}'..);
     let has_evidence = |text: &str| {
         text.chars().any(is_common)
             || text.chars().zip(text.chars().skip(1)).any(|(one, next)| !one.is_ascii() && !next.is_ascii())
@@ -134,6 +135,7 @@ mod tests {
             ("id,Ä,ä\n1,2,3", RowFormat::Csv, "columns 2 and 3"),
             ("id,key\r\n1,a\r\n2,\"b\r\nb\"\r\n3,MARKER,c\r\n", RowFormat::Csv, "line 5 has 3 fields"),
             ("id,key\n1,a\n2,\"MARKER\n", RowFormat::Csv, "line 3: a quote"),
+            ("id,key\n1, \"MARKER\n2,x\n3,5\"\n", RowFormat::Csv, "line 2: a quote"),
             ("Feeds of 2026\nid,key\n1,MARKER", RowFormat::Csv, "title"),
             ("Feeds of 2026;\nid;key\n1;MARKER", RowFormat::Csv, "title"),
             ("id,key\n1,MARKER\0", RowFormat::Csv, "line 2 holds a NUL"),
@@ -180,6 +182,18 @@ mod tests {
         ] {
             assert_eq!(rows(text, RowFormat::Csv).unwrap(), [serde_json::json!({ "id": 1, "name": name }).to_string()]);
         }
+    }
+
+    #[test]
+    fn a_stray_byte_in_utf8_is_named() {
+        let error = rows(&["id,name\n1,Ștefan\n2,".as_bytes(), b"O\x92Neil"].concat(), RowFormat::Csv).unwrap_err();
+        assert!(error.starts_with("line 3 is not UTF-8"), "{error}");
+    }
+
+    #[test]
+    fn an_unnamed_column_and_an_alias_as_a_key_are_accepted() {
+        assert_eq!(rows(b"id,\n1,note\n2,", RowFormat::Csv).unwrap().len(), 2);
+        assert_eq!(rows(b"- { &k id: 1 }\n- { *k : 2 }", RowFormat::Yaml).unwrap(), [r#"{"id":1}"#, r#"{"id":2}"#]);
     }
 
     #[test]

@@ -134,7 +134,11 @@ impl<'t> Reader<'t> {
                     merged.append(&mut own);
                     return serde_json::to_string(&merged).map_err(|error| error.to_string());
                 }
-                Event::Scalar(key, style, ..) => (key.into_owned(), style),
+                Event::Scalar(key, style, 0, _) => (key.into_owned(), style),
+                event @ (Event::Scalar(..) | Event::Alias(_)) => {
+                    let json = self.value(event, depth + 1)?;
+                    (serde_json::from_str(&json).unwrap_or(json), ScalarStyle::DoubleQuoted)
+                }
                 _ => return Err(format!("line {}: a key is not a plain text", self.line)),
             };
             let (line, event) = (self.line, self.next()?);
