@@ -15,6 +15,18 @@ pub struct BadRow {
     pub why: String,
 }
 
+/// A row that release 0.2.0 read differently.
+#[derive(Clone, PartialEq, Debug)]
+struct FormerReading {
+    /// The flow that it made of the row.
+    document: Box<Document>,
+    /// The id that the row has now, if it is selected and has one.
+    current: Option<FlowId>,
+    is_bad_now: bool,
+    /// Its reading was wrong, so only an id or a sink is worth keeping.
+    was_wrong: bool,
+}
+
 /// All rows of one read.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Listing {
@@ -23,8 +35,7 @@ pub struct Listing {
     pub(super) bad: Vec<BadRow>,
     /// The flows of bad rows.
     pub(super) spoiled: BTreeSet<FlowId>,
-    /// For some rows, the id that an earlier release made of them.
-    pub former_ids: BTreeMap<FlowId, FlowId>,
+    formers: Vec<FormerReading>,
     /// What a person should know about the rows as a whole.
     pub notices: Vec<String>,
 }
@@ -50,26 +61,44 @@ impl Listing {
         self.good.values().map(|document| &**document)
     }
 
-    /// Gives rows their former ids where such a flow `is_running` and no other row has that id.
-    pub(super) fn keep_former_ids(&mut self, is_running: impl Fn(&FlowId) -> bool) {
+    /// Notes the flow that release 0.2.0 made of a row, which now gives `row`.
+    pub fn add_former(&mut self, document: Document, row: Option<&Result<Document, BadRow>>, was_wrong: bool) {
+        if row.is_none_or(|row| row.as_ref() != Ok(&document)) {
+            let current =
+                row.and_then(|row| row.as_ref().map_or_else(|bad| bad.flow.clone(), |it| Some(it.id.clone())));
+            let is_bad_now = row.is_some_and(Result::is_err);
+            self.formers.push(FormerReading { document: Box::new(document), current, is_bad_now, was_wrong });
+        }
+    }
+
+    /// Keeps the former reading of each row whose flow would otherwise lose its position or be removed. `stored` gives
+    /// the documents of the catalog's flows.
+    pub(super) fn keep_former_readings<'s>(&mut self, stored: impl Fn(&FlowId) -> Option<&'s Document>) {
         let mut kept = Vec::new();
-        for (current, former) in std::mem::take(&mut self.former_ids) {
-            if !is_running(&former) || is_running(&current) || self.has(&former) {
+        for FormerReading { document, current, is_bad_now, was_wrong } in std::mem::take(&mut self.formers) {
+            let Some(running) = stored(&document.id) else { continue };
+            let is_kept = if current.as_ref() == Some(&document.id) {
+                let moves = |now: &Document| running.sink == document.sink && now.sink != document.sink;
+                self.good.get(&document.id).is_some_and(|now| moves(now) || !was_wrong && *running == *document)
+            } else {
+                !self.has(&document.id) && current.as_ref().is_none_or(|id| stored(id).is_none())
+            };
+            if !is_kept {
                 continue;
             }
-            match self.good.remove(&current) {
-                Some(document) => {
-                    drop(self.good.insert(former.clone(), Box::new(Document { id: former.clone(), ..*document })))
-                }
-                None => drop(self.spoiled.insert(former.clone())),
+            kept.push(document.id.clone());
+            if is_bad_now || current.is_some_and(|id| self.good.remove(&id).is_none()) {
+                self.spoiled.insert(document.id);
+            } else {
+                self.good.insert(document.id.clone(), document);
             }
-            kept.push((current, former));
         }
-        if let Some((current, former)) = kept.first() {
+        if let Some(first) = kept.first() {
             let others = if kept.len() > 1 { format!(" and {} more", kept.len() - 1) } else { String::new() };
             self.notices.push(format!(
-                "release 0.2.0 misread the id of {former}{others}, which would now be {current}; such a flow keeps its id \
-                 and its position. To keep them in a rebuilt cluster, too, write the former value in quotes in its row"
+                "release 0.2.0 read a value in the row of {first}{others} differently, such as 007 in YAML or 2.0 in \
+                 CSV; the flow keeps that reading, and with it its position. Write the value that the flow uses in \
+                 quotes in its row, so that it also holds in a rebuilt cluster"
             ));
         }
     }

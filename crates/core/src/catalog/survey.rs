@@ -31,7 +31,7 @@ impl Survey {
     /// Compares, for the catalog that is `owner`.
     pub fn of(mut listing: Listing, owner: &Owner, adopt: bool, state: &ClusterState) -> Survey {
         let is_own = |flow: &Flow| !flow.forget && foreign(flow, owner, adopt, state).is_none();
-        listing.keep_former_ids(|id| state.flows.get(id).is_some_and(|flow| is_own(&flow.value)));
+        listing.keep_former_readings(|id| Some(&state.flows.get(id).filter(|it| is_own(&it.value))?.value.document));
         let owned = || state.flows.iter().filter(|(_, flow)| is_kept_by(&flow.value, owner)).map(|(id, _)| id);
         // A row without a readable id may be any flow's.
         let are_all_named = listing.bad.iter().all(|row| row.flow.is_some());

@@ -1,7 +1,7 @@
 //! A catalog's template makes a flow document of a row. It is filled in value by value and never as text, so no row can
 //! add a key, and nothing needs quoting.
 
-mod former_id;
+mod former;
 mod place;
 mod row;
 mod slot;
@@ -123,7 +123,14 @@ impl Template {
     fn flow(&self, row: &Row<'_>) -> Result<Option<Document>, String> {
         let mut unclear = None;
         for (column, values) in &self.only {
-            let text = row.get(column)?.map(|cell| cell.text);
+            let cell = row.get(column)?;
+            if cell
+                .as_ref()
+                .is_some_and(|cell| cell.had_point_zero && values.include(Some(&format!("{}.0", cell.text))))
+            {
+                continue;
+            }
+            let text = cell.map(|cell| cell.text);
             let truth = text.as_deref().and_then(diagnosis::truth).map(|truth| truth.to_string());
             if values.include(text.as_deref()) || truth.as_ref().is_some_and(|truth| values.include(Some(truth))) {
                 continue;

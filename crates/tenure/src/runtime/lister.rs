@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use tenure_connect::{keyring::Keyring, rows::RowReader, world::World};
 use tenure_core::{
-    catalog::{CatalogDocument, Listing},
+    catalog::{CatalogDocument, Listing, RowFormat},
     flow::spec::{HasSecrets, Secret},
 };
 
@@ -40,14 +40,15 @@ impl Lister {
         let (mut listing, format) = (Listing::default(), rows.format);
         listing.notices = template.notices(rows.rows());
         for (row, number) in rows.into_iter().zip(1..) {
-            if let Some(mut flow) = template.fill(number, &row) {
-                if let Ok(document) = &mut flow {
-                    keyring.seal(document);
-                }
-                let id = flow.as_ref().map_or_else(|bad| bad.flow.as_ref(), |document| Some(&document.id));
-                listing.former_ids.extend(id.and_then(|id| Some((id.clone(), template.former_id(&row, format, id)?))));
-                listing.add(flow);
+            let mut flow = template.fill(number, &row);
+            let mut former = template.former_flow(&row, format);
+            for document in flow.iter_mut().flatten().chain(&mut former) {
+                keyring.seal(document);
             }
+            if let Some(former) = former {
+                listing.add_former(former, flow.as_ref(), format == Some(RowFormat::Yaml));
+            }
+            flow.into_iter().for_each(|flow| listing.add(flow));
             if number % ROWS_AT_ONCE == 0 {
                 self.world.sleep(Duration::from_millis(1)).await;
             }

@@ -58,16 +58,7 @@ impl Slot {
     /// The text for that row; none if its key is to be left out. Without a row, columns have their defaults, or samples.
     pub(super) fn fill(&self, row: Option<&Row<'_>>) -> Result<Option<String>, String> {
         // A secret is no number.
-        let is_secret = self.is_secret;
-        self.fill_with(row, |cell| if is_secret && cell.had_point_zero { cell.text + ".0" } else { cell.text })
-    }
-
-    /// The same, with another text for each cell.
-    pub(super) fn fill_with(
-        &self,
-        row: Option<&Row<'_>>,
-        text_of: impl Fn(Cell) -> String,
-    ) -> Result<Option<String>, String> {
+        let text_of = |cell: Cell| if self.is_secret && cell.had_point_zero { cell.text + ".0" } else { cell.text };
         let (mut filled, is_whole) = (String::new(), self.pieces.len() == 1);
         for piece in &self.pieces {
             let (name, default) = match piece {

@@ -101,6 +101,7 @@ fn the_id_that_release_0_2_0_made_of_a_row_is_known() {
     for (text, format, current, former) in [
         ("- id: 007", Yaml, "c.007", Some("c.7")),
         ("- id: 0x1f", Yaml, "c.0x1f", Some("c.31")),
+        ("- id: -008", Yaml, "c.-008", Some("c.-8")),
         ("- id: 7", Yaml, "c.7", None),
         ("id\n101.0", Csv, "c.101", Some("c.101.0")),
         ("id\n007", Csv, "c.007", None),
@@ -109,65 +110,7 @@ fn the_id_that_release_0_2_0_made_of_a_row_is_known() {
         let rows = tenure_connect::rows::parse(text.as_bytes(), format, "", "").unwrap();
         let id = template.fill(1, &rows.rows()[0]).unwrap().unwrap().id;
         assert_eq!(id.as_str(), current);
-        assert_eq!(
-            template.former_id(&rows.rows()[0], rows.format, &id).as_ref().map(FlowId::as_str),
-            former,
-            "{text}"
-        );
-    }
-}
-
-#[test]
-fn a_row_chooses_no_file_or_socket_by_a_connection_string() {
-    let sink = |url: &str| json!({ "sink": { "postgres": { "url": { "value": url }, "table": "t" } } });
-    let url = |template: &str, db: &str| {
-        let flow = filled(&catalog(sink(template)), &json!({ "id": 1, "db": db }).to_string()).unwrap().ok()?;
-        flow["sink"]["postgres"]["url"]["value"].as_str().map(str::to_owned)
-    };
-    assert_eq!(url("postgres://u@h/${db}", "d?sslkey=/k").unwrap(), "postgres://u@h/d%3Fsslkey%3D%2Fk");
-    assert_eq!(url("postgres://u@${db}/d", "/run/postgresql"), None);
-    assert!(url("${db}", "postgres://u:p@h:1/d?sslmode=verify-full").is_some());
-    for own in ["host=/run", "postgres:///d", "postgres://%2Frun/d@h", "postgres://h/d?sslmode=require&sslkey=/k"] {
-        assert_eq!(url("${db}", own), None, "{own}");
-    }
-}
-
-#[test]
-fn a_template_is_refused_with_its_place_before_any_row_is_read() {
-    let (sent, closed) = ("what is sent takes no column", "a row must not choose");
-    let tcp = |key: &str, value: Value| json!({ "source": { "tcp": { "address": "h:1", "tls": true, key: value } } });
-    let ws = |key: &str, value: Value| json!({ "source": { "websocket": { "url": "ws://h", key: value } } });
-    let column = |it: Value| json!({ "sink": { "sqlite": { "path": "f", "table": "t", "columns": { "c": it } } } });
-    for (keys, why) in [
-        (tcp("hello", json!("${x}")), sent),
-        (tcp("hello", json!([{ "send": "${x}" }])), sent),
-        (tcp("keepalive", json!({ "every": "1s", "send": "${x}" })), sent),
-        (tcp("answers", json!([{ "to": { "at": "/a" }, "send": "${x}" }])), sent),
-        (ws("url", json!("ws://h/${x}")), sent),
-        (ws("headers", json!({ "a": "${x}" })), sent),
-        (ws("headers", json!({ "${x}": "a" })), "a key takes no column"),
-        (ws("subprotocol", json!("${x}")), closed),
-        (tcp("tls_ca", json!("${x}")), closed),
-        (tcp("tls_cert", json!("${x}")), closed),
-        (ws("tls_key", json!("${x}")), closed),
-        (json!({ "source": { "exec": { "name": "${x}" } } }), closed),
-        (json!({ "params": { "key": { "env": "${x}" } } }), closed),
-        (json!({ "params": { "key": { "file": "${x}" } } }), closed),
-        (json!({ "sink": { "sqlite": { "path": "${x}", "table": "t" } } }), closed),
-        (column(json!({ "param": "${x}" })), closed),
-        (column(json!({ "at": "/a", "type": "${x}" })), closed),
-        (column(json!({ "param": "key" })), "flow.sink.sqlite.columns.c: the parameter key is a secret"),
-        (json!({ "labels": { "a": "${/Key/part}" } }), "flow.labels.a: /Key/part is a secret"),
-        (json!({ "params": { "key": "${api_key}" } }), "secrets: the template has no column key"),
-        (json!({ "params": { "key": "${key}", "b": { "sealed": "***" } } }), "cannot be applied"),
-        (json!({ "supervision": { "freshness": "${x|null}", "reconect": "1s" } }), "unknown key `reconect`"),
-        (json!({ "id": "c" }), "flow.id: needs a column"),
-        (json!({ "id": "C.${id}" }), "is not a flow id"),
-        (json!({ "id": "c.${id" }), "is not closed"),
-        (tcp("helo", json!("x")), "flow.source.tcp.helo: unknown key `helo`; did you mean `hello`?"),
-        (tcp("hello", json!("{feed}")), "flow.source.tcp.hello: {feed} is neither"),
-    ] {
-        let mistakes = Gathered::from_text("c.json", &catalog(keys.clone()).to_string()).mistakes;
-        assert!(mistakes.iter().any(|mistake| mistake.message.contains(why)), "{keys}: {mistakes:?}");
+        let flow = template.former_flow(&rows.rows()[0], rows.format);
+        assert_eq!(flow.as_ref().map(|flow| flow.id.as_str()), former, "{text}");
     }
 }

@@ -56,16 +56,21 @@ async fn yaml_values_that_look_like_numbers_stay_as_written() {
 }
 
 #[tokio::test]
-async fn a_flow_whose_id_release_0_2_0_misread_keeps_its_id() {
+async fn a_flow_whose_row_release_0_2_0_misread_keeps_its_id_and_its_table() {
     let mut node = Node::start().await;
     node.restart_as(released("0.2.0")).await;
-    write_rows(&node, "rows.yaml", "- { id: 007 }");
+    let rows = "- { id: 007, name: 1, plan: 7 }\n- { id: 5, name: 01, plan: 7 }\n- { id: 6, name: 1, plan: 007 }";
+    let mut catalog = write_rows(&node, "rows.yaml", rows);
+    catalog["where"] = json!({ "plan": 7 });
+    catalog["flow"]["sink"] = json!({ "sqlite": { "path": "feeds.db", "table": "t_${name}" } });
+    node.write("catalog.json", catalog.to_string());
     assert_eq!(node.cli("apply -f catalog.json").0, 0);
-    node.until("the flow exists", async || node.api.flow("c.7").await.is_ok()).await;
+    node.until("the flows exist", async || node.api.flows().await.is_ok_and(|flows| flows.len() == 3)).await;
 
     node.restart_as(program()).await;
-    node.until("the catalog says so", async || node.cli("catalog show c").1.contains("misread the id of c.7")).await;
-    assert_eq!(node.api.flows().await.unwrap().into_keys().collect::<Vec<_>>(), ["c.7"]);
+    node.until("the catalog says so", async || node.cli("catalog show c").1.contains("c.7 and 2 more")).await;
+    assert_eq!(node.api.flows().await.unwrap().into_keys().collect::<Vec<_>>(), ["c.5", "c.6", "c.7"]);
+    assert_eq!(node.api.flow("c.5").await.unwrap()["spec"]["sink"]["sqlite"]["table"], "t_1");
 }
 
 #[tokio::test]
