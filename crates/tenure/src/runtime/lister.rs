@@ -14,6 +14,8 @@ use crate::documents::Template;
 const READ_WITHIN: Duration = Duration::from_secs(60);
 /// A hundred thousand rows take seconds, so feeds get the thread after so many.
 const ROWS_AT_ONCE: usize = 500;
+/// The size of all documents of one list, as JSON. A long template multiplies a short list.
+const MAX_FLOW_BYTES: usize = 160 * 1024 * 1024;
 
 /// Reads catalogs.
 #[derive(Clone)]
@@ -35,15 +37,23 @@ impl Lister {
         let read = self.world.within(READ_WITHIN, self.rows.read(&catalog.from)).await;
         let rows = read.ok_or_else(|| format!("the list was not read within {READ_WITHIN:?}"))??;
         if let Some(column) = template.unknown_column(rows.rows()) {
-            return Err(format!("no row has the column {column}, which `where` asks for"));
+            let hint = if rows.format == Some(RowFormat::Csv) { "; the first line must name the columns" } else { "" };
+            return Err(format!("no row has the column {column}, which `where` asks for{hint}"));
         }
-        let (mut listing, format) = (Listing::default(), rows.format);
+        let (mut listing, format, mut bytes) = (Listing::default(), rows.format, 0);
         listing.notices = template.notices(rows.rows());
         for (row, number) in rows.into_iter().zip(1..) {
             let mut flow = template.fill(number, &row);
             let mut former = template.former_flow(&row, format);
             for document in flow.iter_mut().flatten().chain(&mut former) {
                 keyring.seal(document);
+                bytes += serde_json::to_vec(document).map_or(0, |json| json.len());
+            }
+            if bytes > MAX_FLOW_BYTES {
+                let most = MAX_FLOW_BYTES >> 20;
+                return Err(format!(
+                    "the flows of this list have more than {most} MiB; shorten the template, or split the list"
+                ));
             }
             if let Some(former) = former {
                 listing.add_former(former, flow.as_ref(), format == Some(RowFormat::Yaml));

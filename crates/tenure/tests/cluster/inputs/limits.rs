@@ -41,6 +41,17 @@ async fn a_message_whose_rows_would_fill_the_memory_is_rejected() {
 }
 
 #[tokio::test]
+async fn a_long_template_cannot_multiply_a_list_into_gigabytes() {
+    let node = Node::limited("--data=2000000000").await;
+    let mut catalog =
+        write_rows(&node, "rows.csv", (0..20_000).fold("id".to_owned(), |rows, n| format!("{rows}\n{n}")));
+    catalog["flow"]["source"] = json!({ "tcp": { "address": "127.0.0.1:1", "hello": "x".repeat(200_000) } });
+    node.write("catalog.json", catalog.to_string());
+    let (_, output) = node.cli("catalog check catalog.json");
+    assert!(output.contains("more than 160 MiB"), "{output:.500}");
+}
+
+#[tokio::test]
 async fn a_huge_secret_file_is_refused() {
     let node = Node::start().await;
     node.write("token", "x".repeat(1 << 20));
