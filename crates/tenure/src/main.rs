@@ -3,5 +3,6 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
+    tenure::runtime::arenas::limit();
     tenure::cli::run()
 }

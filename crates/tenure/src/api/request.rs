@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use axum::{
-    body::{Body, Bytes},
+    body::{Body, Bytes, HttpBody as _},
     extract::{self, FromRequestParts, Query},
     http::{StatusCode, request::Parts},
 };
@@ -93,6 +93,7 @@ pub(super) async fn body(body: Body) -> Result<Bytes, Problem> {
 
 /// A whole body of up to `limit` bytes.
 pub(super) async fn body_up_to(body: Body, limit: usize) -> Result<Bytes, Problem> {
+    let declared = body.size_hint().upper().and_then(|length| usize::try_from(length).ok()).unwrap_or(limit);
     let read = async {
         let (mut parts, mut all) = (body.into_data_stream(), Reserved { bytes: Vec::new(), permits: None });
         while let Some(part) = parts.next().await {
@@ -101,6 +102,11 @@ pub(super) async fn body_up_to(body: Body, limit: usize) -> Result<Bytes, Proble
                 return Err(Problem::too_large(limit));
             }
             reserve(&mut all.permits, all.bytes.len() + part.len())?;
+            if part.len() > all.bytes.capacity() - all.bytes.len() {
+                // Doubling alone could take twice what is reserved.
+                let left = declared.min(limit).saturating_sub(all.bytes.len());
+                all.bytes.reserve_exact(all.bytes.len().min(left).max(part.len()));
+            }
             all.bytes.extend_from_slice(&part);
         }
         Ok(Bytes::from_owner(all))

@@ -42,7 +42,7 @@ async fn a_message_whose_rows_would_fill_the_memory_is_rejected() {
 
 #[tokio::test]
 async fn a_long_template_cannot_multiply_a_list_into_gigabytes() {
-    let node = Node::limited("--data=2000000000").await;
+    let node = Node::limited("--as=1073741824").await;
     let mut catalog =
         write_rows(&node, "rows.csv", (0..20_000).fold("id".to_owned(), |rows, n| format!("{rows}\n{n}")));
     catalog["flow"]["source"] = json!({ "tcp": { "address": "127.0.0.1:1", "hello": "x".repeat(200_000) } });
@@ -73,7 +73,7 @@ async fn a_body_full_of_mistakes_names_the_first_and_counts_the_rest() {
 
 #[tokio::test]
 async fn unfinished_bodies_share_a_budget() {
-    let node = Node::start().await;
+    let node = Node::limited("--as=1073741824").await;
     let head = "POST /v1/flows HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\ncontent-length: 60000000\r\n\r\n";
     let body = [head.as_bytes(), &vec![b' '; 59_000_000]].concat();
     let send = |_| {
