@@ -207,7 +207,7 @@ mod tests {
     fn oversized_lists_are_refused() {
         let bomb: String = (1..12).map(|n| format!("- &a{n} [{}]\n", format!("*a{},", n - 1).repeat(9))).collect();
         for (text, format, why) in [
-            (format!("- &a0 {}\n{bomb}", "x".repeat(1000)), RowFormat::Yaml, "64 MiB"),
+            (format!("- &a0 {}\n{bomb}", "x".repeat(1000)), RowFormat::Yaml, "expand to too much"),
             ("- 1\n".repeat(ROWS_MAX + 1), RowFormat::Yaml, "100000 rows"),
             ("- ".repeat(100), RowFormat::Yaml, "nested"),
             (format!("[{}1]", "1,".repeat(ROWS_MAX)), RowFormat::Json, "100000 rows"),

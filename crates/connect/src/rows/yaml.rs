@@ -14,6 +14,9 @@ use super::{
 
 /// Collections are read recursively.
 const MAX_DEPTH: usize = 64;
+/// Anchors and aliases may copy this much, and [`COPIED_PER_BYTE`] for each byte of the text.
+const MIN_COPIED_BYTES: usize = 4 * 1024 * 1024;
+const COPIED_PER_BYTE: usize = 64;
 
 /// The one document of a text, as JSON. Errors quote no value, because rows hold secrets.
 pub(super) fn to_json(text: &str) -> Result<Box<RawValue>, String> {
@@ -99,18 +102,25 @@ impl<'t> Reader<'t> {
             Event::SequenceStart(_, anchor, _) => (anchor, self.sequence(depth)?),
             Event::MappingStart(_, anchor, _) => (anchor, self.mapping(depth)?),
             Event::Alias(anchor) if let Some(json) = self.anchors.get(&anchor) => {
-                self.copied += json.len();
-                return check_length(self.copied / 2).map(|()| json.clone());
+                let json = json.clone();
+                return self.count_copy(json.len()).map(|()| json);
             }
             _ => return Err(format!("line {}: an alias names no anchor that is complete before it", self.line)),
         };
         if anchor != 0 {
             // What an entry of the table takes counts, too.
-            self.copied += json.len() + 64;
-            check_length(self.copied / 2)?;
+            self.count_copy(json.len() + 64)?;
             self.anchors.insert(anchor, json.clone());
         }
         Ok(json)
+    }
+
+    fn count_copy(&mut self, bytes: usize) -> Result<(), String> {
+        self.copied += bytes;
+        if self.copied > MIN_COPIED_BYTES + COPIED_PER_BYTE * self.text.len() {
+            return Err(format!("line {}: the aliases expand to too much; write the rows out", self.line));
+        }
+        check_length(self.copied / 2)
     }
 
     fn sequence(&mut self, depth: usize) -> Result<String, String> {
