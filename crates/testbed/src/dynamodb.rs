@@ -78,7 +78,10 @@ fn launch(program: &Path, dir: &Path, port: u16) -> Child {
     let log = fs::File::create(dir.join("log")).expect("the log");
     let libraries = program.with_file_name("DynamoDBLocal_lib");
     let mut command = Command::new("sh");
-    command.env("END_WITH", "KILL").args(["-c", GUARD]).arg(dir).arg("java");
+    command.env("END_WITH", "KILL").args(["-c", GUARD]).arg(dir);
+    // It stands in for a remote service, and a node waits less than a second for that. So it gets the processor before
+    // other tests where this user may ask for that, and spends little of it on compiling.
+    command.args(["nice", "-n", "-10", "java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]);
     command.arg(format!("-Djava.library.path={}", libraries.display())).arg(format!("-Duser.home={}", dir.display()));
     command.arg("-jar").arg(program).args(["-inMemory", "-sharedDb", "-disableTelemetry", "-port", &port.to_string()]);
     command.current_dir(dir).process_group(0);
@@ -86,7 +89,7 @@ fn launch(program: &Path, dir: &Path, port: u16) -> Child {
     command.spawn().expect("sh runs")
 }
 
-/// Creates and deletes a table. The first requests load the server's classes, which takes longer than a node waits.
+/// Creates, uses and deletes a table. The first requests load the server's classes, which takes longer than a node waits.
 fn warm_up(port: u16) -> io::Result<String> {
     let request = |operation: &str, body: &str| {
         let mut stream = TcpStream::connect(("127.0.0.1", port))?;
@@ -104,6 +107,13 @@ fn warm_up(port: u16) -> io::Result<String> {
         "KeySchema": [{"AttributeName": "k", "KeyType": "HASH"}],
         "AttributeDefinitions": [{"AttributeName": "k", "AttributeType": "N"}]}"#;
     request("CreateTable", table)?;
+    let put =
+        r#"{"TableName": "warm-up", "Item": {"k": {"N": "1"}}, "ConditionExpression": "attribute_not_exists(k)"}"#;
+    request("TransactWriteItems", &format!(r#"{{"TransactItems": [{{"Put": {put}}}]}}"#))?;
+    request("PutItem", put)?;
+    let query = r#"{"TableName": "warm-up", "KeyConditionExpression": "k = :k",
+        "ExpressionAttributeValues": {":k": {"N": "1"}}}"#;
+    request("Query", query)?;
     request("DeleteTable", r#"{"TableName": "warm-up"}"#)
 }
 
