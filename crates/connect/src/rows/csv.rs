@@ -46,7 +46,12 @@ const TITLE_HINT: &str = "; if the first line is a title, remove it, so that the
 /// The one that makes most columns of the first line.
 fn separator(text: &str) -> Result<char, String> {
     let record = |separator, nth| Records::new(text, separator).nth(nth).and_then(Result::ok);
-    let mut columns = SEPARATORS.map(|it| (record(it, 0).map_or(0, |names| names.fields.len()), it));
+    let count = |separator| match Records::new(text, separator).next() {
+        Some(Ok(names)) => names.fields.len(),
+        Some(Err(error)) if error.ends_with(" fields") => usize::MAX,
+        Some(Err(_)) | None => 0,
+    };
+    let mut columns = SEPARATORS.map(|it| (count(it), it));
     columns.sort_unstable();
     let [.., (fewer, other), (most, best)] = columns;
     if most > 1 && fewer == most {

@@ -211,7 +211,7 @@ mod tests {
             ("- 1\n".repeat(ROWS_MAX + 1), RowFormat::Yaml, "100000 rows"),
             ("- ".repeat(100), RowFormat::Yaml, "nested"),
             (format!("[{}1]", "1,".repeat(ROWS_MAX)), RowFormat::Json, "100000 rows"),
-            (format!("sep=,\n{}", ",".repeat(100_000)), RowFormat::Csv, "100000 fields"),
+            (",".repeat(100_000), RowFormat::Csv, "100000 fields"),
         ] {
             let error = rows(text.as_bytes(), format).unwrap_err();
             assert!(error.contains(why), "{error}");
