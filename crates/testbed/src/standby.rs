@@ -23,6 +23,18 @@ impl Postgres {
         standby
     }
 
+    /// Sets `synchronous_standby_names`, and returns once commits wait for those standbys.
+    ///
+    /// # Panics
+    /// If the server does not run.
+    pub fn require_standbys(&self, names: &str) {
+        self.sql(&self.url(), &format!("ALTER SYSTEM SET synchronous_standby_names = '{names}'"));
+        self.sql(&self.url(), "SELECT pg_reload_conf()");
+        self.wait("the setting to be read", || self.sql(&self.url(), "SHOW synchronous_standby_names") == names);
+        // Commits heed the setting only after the checkpointer has read it, which it does before a new checkpoint.
+        self.sql(&self.url(), "CHECKPOINT");
+    }
+
     /// On a standby: waits until it has everything that the other server has committed by now.
     ///
     /// # Panics

@@ -27,21 +27,22 @@ async fn flows_that_start_while_the_standby_is_away_wait_for_it_and_leave_nothin
     first.say(json!({"flow": "f"}));
     let mut running = vec![node.run(&first.flow("f", &url, "t", json!({"flow": "/flow"})))];
     until(&url, "SELECT count(*) FROM t", "1", Duration::from_secs(20)).await;
-    sql("ALTER SYSTEM SET synchronous_standby_names = 'nobody'").await;
-    sql("SELECT pg_reload_conf()").await;
+    let primary = server.clone();
+    tokio::task::spawn_blocking(move || primary.require_standbys("nobody")).await.unwrap();
     for flow in 0..20 {
         let (feed, id) = (Feed::new().await, format!("g{flow}"));
         feed.say(json!({"flow": id}));
         running.push(node.run(&feed.flow(&id, &url, "t", json!({"flow": "/flow"}))));
     }
-    // Longer than a claim was ever waited for: who gave up by now would have left one behind.
-    tokio::time::sleep(Duration::from_secs(12)).await;
     let waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
+    // This is longer than the timeout of a claim, so a node that gave up would have left one behind by then.
+    let has_waited = format!("{waiting} AND now() - query_start > '12 s'");
+    until(&url, &has_waited, "1", Duration::from_secs(90)).await;
     assert_eq!(sql(waiting).await, "1", "one claim for all of them");
     sql("ALTER SYSTEM RESET synchronous_standby_names").await;
     sql("SELECT pg_reload_conf()").await;
     let all = "SELECT count(*), count(DISTINCT flow) FROM t";
-    until(&url, all, "21|21", Duration::from_secs(10)).await;
+    until(&url, all, "21|21", Duration::from_secs(90)).await;
     for flow in running {
         assert_eq!(flow.failures(), [""; 0]);
         flow.stop().await;
@@ -55,8 +56,7 @@ async fn a_standby_that_takes_over_has_every_row_once() {
         let direct = primary.database();
         let standby = primary.standby();
         // From here on a commit is answered when the standby has it, too.
-        primary.sql(&primary.url(), "ALTER SYSTEM SET synchronous_standby_names = '*'");
-        primary.sql(&primary.url(), "SELECT pg_reload_conf()");
+        primary.require_standbys("*");
         (Arc::new(primary), Arc::new(standby), direct)
     })
     .await
