@@ -6,7 +6,7 @@ use std::{
     fmt::Display,
     future::Future,
     io::Write,
-    path::{Path, PathBuf},
+    path::PathBuf,
     time::{Duration, Instant},
 };
 
@@ -35,6 +35,11 @@ const PG_URL: &str = "PG_URL";
 const STORE: &str = "TENURE_STORE";
 /// How long the cluster is watched for things that must not happen.
 pub(crate) const CALM: Duration = Duration::from_secs(3);
+
+/// The program under test. To run a test against another release, set `TENURE_TEST_PROGRAM` to its binary.
+pub(crate) fn program() -> PathBuf {
+    std::env::var_os("TENURE_TEST_PROGRAM").unwrap_or_else(|| env!("CARGO_BIN_EXE_tenure").into()).into()
+}
 
 /// Shows a figure, whether or not the test harness shows what passing tests print.
 pub(crate) fn figure(what: impl Display) {
@@ -104,7 +109,7 @@ impl Bed {
         let postgres = Postgres::start();
         let url = postgres.database();
         let dir = tempfile::Builder::new().prefix("tenure-test-").tempdir().expect("a temporary directory");
-        let fleet = Fleet::new(Path::new(env!("CARGO_BIN_EXE_tenure")), dir.path()).expect("a fleet");
+        let fleet = Fleet::new(&program(), dir.path()).expect("a fleet");
         let server = FeedServer::start(plan).expect("a feed server");
         Bed { fleet, server, url, postgres, dir: Some(dir), idle: BTreeSet::new(), arguments, store: None }
     }

@@ -9,10 +9,10 @@ mod guards;
 mod http;
 mod ingest;
 mod limits;
-mod node;
 mod positions;
 mod postgres;
 mod rows;
 mod symptoms;
-mod upstream;
 mod websocket;
+
+use crate::support::{node, upstream};

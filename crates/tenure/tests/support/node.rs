@@ -15,49 +15,46 @@ use tenure_fleet::{
     process::{NodePlan, NodeProcess},
 };
 
-use crate::support::cluster::PATIENCE;
+use super::cluster::PATIENCE;
+pub(crate) use super::cluster::program;
 
 /// The value of the nodes' variable `TOKEN`.
-pub(super) const TOKEN: &str = "made-up-token-4711";
-
-pub(super) fn program() -> PathBuf {
-    std::env::var_os("TENURE_TEST_PROGRAM").unwrap_or_else(|| env!("CARGO_BIN_EXE_tenure").into()).into()
-}
+pub(crate) const TOKEN: &str = "made-up-token-4711";
 
 /// A flow into the table `t`.
-pub(super) fn flow(source: Value, ndjson: Value, columns: Value) -> Value {
+pub(crate) fn flow(source: Value, ndjson: Value, columns: Value) -> Value {
     let sink = json!({ "sqlite": { "path": "feeds.db", "table": "t", "columns": columns } });
     json!({ "id": "f", "source": source, "codec": { "ndjson": ndjson }, "sink": sink })
 }
 
-pub(super) fn ingest() -> Value {
+pub(crate) fn ingest() -> Value {
     json!({ "ingest": { "token": { "env": "TOKEN" } } })
 }
 
-pub(super) fn increasing() -> Value {
+pub(crate) fn increasing() -> Value {
     json!({ "position": { "at": "/seq", "order": "increasing" } })
 }
 
 /// One line for each number.
-pub(super) fn records(numbers: impl IntoIterator<Item = u64>) -> String {
+pub(crate) fn records(numbers: impl IntoIterator<Item = u64>) -> String {
     numbers.into_iter().map(|seq| format!("{{\"seq\":{seq}}}\n")).collect()
 }
 
-pub(super) struct Node {
+pub(crate) struct Node {
     process: NodeProcess,
-    pub(super) plan: NodePlan,
-    pub(super) api: Api,
+    pub(crate) plan: NodePlan,
+    pub(crate) api: Api,
     _ports: Ports,
     dir: tempfile::TempDir,
 }
 
 impl Node {
-    pub(super) async fn start() -> Node {
+    pub(crate) async fn start() -> Node {
         Node::start_with(&[], "").await
     }
 
     /// With further variables, and that `tenure.toml`.
-    pub(super) async fn start_with(env: &[(&str, &str)], config: &str) -> Node {
+    pub(crate) async fn start_with(env: &[(&str, &str)], config: &str) -> Node {
         let (dir, mut ports) = (tempfile::tempdir().expect("a directory"), Ports::new().expect("ports"));
         fs::write(dir.path().join("tenure.toml"), config).expect("the configuration is written");
         let env = env.iter().chain(&[("TOKEN", TOKEN)]).map(|(name, value)| (name.to_string(), value.to_string()));
@@ -80,14 +77,14 @@ impl Node {
     }
 
     /// A node that runs this flow.
-    pub(super) async fn running(document: &Value) -> Node {
+    pub(crate) async fn running(document: &Value) -> Node {
         let node = Node::start().await;
         node.apply(document).await;
         node
     }
 
     /// Kills the node, and starts that program on its data.
-    pub(super) async fn restart_as(&mut self, program: PathBuf) {
+    pub(crate) async fn restart_as(&mut self, program: PathBuf) {
         self.process.kill().expect("the node is killed");
         self.plan.program = program;
         self.process = self.plan.start().expect("the node starts");
@@ -95,7 +92,7 @@ impl Node {
     }
 
     /// A node that runs under these options of `prlimit`.
-    pub(super) async fn limited(options: &str) -> Node {
+    pub(crate) async fn limited(options: &str) -> Node {
         let mut node = Node::start().await;
         node.write("script", format!("#!/bin/sh\nexec prlimit --core=0 {options} '{}' \"$@\"\n", program().display()));
         // Another process writes the executable, because the other tests' children could inherit it while it is open.
@@ -106,44 +103,44 @@ impl Node {
     }
 
     /// The most memory that the node has had, in MiB.
-    pub(super) fn peak_memory(&self) -> u64 {
+    pub(crate) fn peak_memory(&self) -> u64 {
         let status = fs::read_to_string(format!("/proc/{}/status", self.process.id())).expect("the node's status");
         let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("the node is alive");
         peak.trim_end_matches("kB").trim().parse::<u64>().expect("a number") / 1024
     }
 
-    pub(super) async fn apply(&self, document: &Value) {
+    pub(crate) async fn apply(&self, document: &Value) {
         self.api.put(document).await.expect("the flow is accepted");
     }
 
-    pub(super) fn path(&self, name: &str) -> PathBuf {
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 
     /// Replaces a file in the node's directory in one step.
-    pub(super) fn write(&self, name: &str, content: impl AsRef<[u8]>) {
+    pub(crate) fn write(&self, name: &str, content: impl AsRef<[u8]>) {
         fs::write(self.path("new"), content).expect("the file is written");
         fs::rename(self.path("new"), self.path(name)).expect("the file is renamed");
     }
 
-    pub(super) fn log(&self) -> String {
+    pub(crate) fn log(&self) -> String {
         fs::read_to_string(&self.plan.log).expect("the log")
     }
 
     /// Runs a command, under the node's limits. Returns its exit code and all of its output.
-    pub(super) fn cli(&self, line: &str) -> (i32, String) {
+    pub(crate) fn cli(&self, line: &str) -> (i32, String) {
         let mut command = Command::new(&self.plan.program);
         command.args(line.split_whitespace()).env("TENURE_SERVER", self.plan.api.to_string()).current_dir(&self.dir);
         let output = command.envs(self.plan.env.iter().cloned()).output().expect("the command runs");
         (output.status.code().unwrap_or(-1), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into())
     }
 
-    pub(super) async fn post(&self, body: impl Into<Vec<u8>>) -> (u16, String) {
+    pub(crate) async fn post(&self, body: impl Into<Vec<u8>>) -> (u16, String) {
         self.post_with(TOKEN, body).await
     }
 
     /// Sends a body to the flow, once that runs. Returns the status and the body of the response.
-    pub(super) async fn post_with(&self, token: &str, body: impl Into<Vec<u8>>) -> (u16, String) {
+    pub(crate) async fn post_with(&self, token: &str, body: impl Into<Vec<u8>>) -> (u16, String) {
         self.until("the flow runs", async || self.view().await["state"] == "running").await;
         let _or_is_there = rustls::crypto::ring::default_provider().install_default();
         let client = reqwest::Client::builder().no_proxy().timeout(PATIENCE).build().expect("a client");
@@ -152,12 +149,12 @@ impl Node {
         (response.status().as_u16(), response.text().await.expect("a body"))
     }
 
-    pub(super) async fn view(&self) -> Value {
+    pub(crate) async fn view(&self) -> Value {
         self.api.flow("f").await.unwrap_or_default()
     }
 
     /// Waits until the flow's reason or last error has these words. Returns that.
-    pub(super) async fn reports(&self, words: &str) -> Value {
+    pub(crate) async fn reports(&self, words: &str) -> Value {
         let mut found = None;
         self.until(&format!("the flow reports {words:?}"), async || {
             let view = self.view().await;
@@ -170,7 +167,7 @@ impl Node {
     }
 
     /// A column of the sink as text; nothing if its table does not exist yet.
-    pub(super) fn select(&self, column: &str, table: &str) -> Vec<String> {
+    pub(crate) fn select(&self, column: &str, table: &str) -> Vec<String> {
         let read = || {
             let sink = Connection::open_with_flags(self.path("feeds.db"), OpenFlags::SQLITE_OPEN_READ_ONLY)?;
             let mut query = sink.prepare(&format!("SELECT coalesce(cast({column} AS text), 'NULL') FROM {table}"))?;
@@ -179,17 +176,17 @@ impl Node {
         read().unwrap_or_default()
     }
 
-    pub(super) fn rejected(&self) -> Vec<String> {
+    pub(crate) fn rejected(&self) -> Vec<String> {
         self.select("error || ': ' || cast(raw AS text)", "tenure_rejected")
     }
 
     /// Waits for so many rows. Returns their values in that column.
-    pub(super) async fn rows(&self, column: &str, count: usize) -> Vec<String> {
+    pub(crate) async fn rows(&self, column: &str, count: usize) -> Vec<String> {
         self.until(&format!("{count} rows are stored"), async || self.select(column, "t").len() >= count).await;
         self.select(column, "t")
     }
 
-    pub(super) async fn until(&self, what: &str, mut condition: impl AsyncFnMut() -> bool) {
+    pub(crate) async fn until(&self, what: &str, mut condition: impl AsyncFnMut() -> bool) {
         let start = Instant::now();
         while !condition().await {
             if start.elapsed() > PATIENCE {

@@ -14,31 +14,31 @@ use std::{
 use serde_json::{Value, json};
 use tokio_tungstenite::tungstenite::{WebSocket, handshake::derive_accept_key, protocol::Role};
 
-use crate::support::cluster::PATIENCE;
+use super::cluster::PATIENCE;
 
 /// What a connection has sent first, and when.
 type Requests = Arc<Mutex<Vec<(Instant, String)>>>;
 
-pub(super) struct Upstream {
-    pub(super) address: SocketAddr,
+pub(crate) struct Upstream {
+    pub(crate) address: SocketAddr,
     requests: Requests,
     is_stopped: Arc<AtomicBool>,
 }
 
 /// One connection. Errors are ignored, because the node may close it at any time.
-pub(super) struct Client {
+pub(crate) struct Client {
     /// The first one is 0.
-    pub(super) number: usize,
+    pub(crate) number: usize,
     stream: BufReader<TcpStream>,
     requests: Requests,
 }
 
 impl Upstream {
-    pub(super) fn start(script: impl Fn(Client) + Send + Sync + 'static) -> Upstream {
+    pub(crate) fn start(script: impl Fn(Client) + Send + Sync + 'static) -> Upstream {
         Upstream::start_at("127.0.0.1:0", script)
     }
 
-    pub(super) fn start_at(address: &str, script: impl Fn(Client) + Send + Sync + 'static) -> Upstream {
+    pub(crate) fn start_at(address: &str, script: impl Fn(Client) + Send + Sync + 'static) -> Upstream {
         let port = TcpListener::bind(address).expect("a port");
         let address = port.local_addr().expect("its address");
         let upstream = Upstream { address, requests: Requests::default(), is_stopped: Arc::default() };
@@ -56,26 +56,26 @@ impl Upstream {
     }
 
     /// One that sends this text on each connection, and keeps the connection open.
-    pub(super) fn sending(text: impl Into<String>) -> Upstream {
+    pub(crate) fn sending(text: impl Into<String>) -> Upstream {
         let text = text.into();
         Upstream::start(move |mut client| client.send(&text).wait())
     }
 
     /// A source that sends `FROM` and its position.
-    pub(super) fn tcp(&self) -> Value {
+    pub(crate) fn tcp(&self) -> Value {
         json!({ "tcp": { "address": self.address.to_string(), "hello": "FROM {position|0}\n" } })
     }
 
-    pub(super) fn url(&self, scheme: &str) -> String {
+    pub(crate) fn url(&self, scheme: &str) -> String {
         format!("{scheme}://{}/", self.address)
     }
 
     /// The first line or the head of each connection.
-    pub(super) fn requests(&self) -> Vec<String> {
+    pub(crate) fn requests(&self) -> Vec<String> {
         self.requests.lock().expect("no script has panicked").iter().map(|(_, text)| text.clone()).collect()
     }
 
-    pub(super) fn times(&self) -> Vec<Instant> {
+    pub(crate) fn times(&self) -> Vec<Instant> {
         self.requests.lock().expect("no script has panicked").iter().map(|(at, _)| *at).collect()
     }
 }
@@ -95,36 +95,36 @@ impl Client {
         text
     }
 
-    pub(super) fn line(&mut self) -> String {
+    pub(crate) fn line(&mut self) -> String {
         self.read_until("\n")
     }
 
     /// The position in the hello of [`Upstream::tcp`].
-    pub(super) fn position(&mut self) -> u64 {
+    pub(crate) fn position(&mut self) -> u64 {
         self.line().trim_start_matches("FROM ").trim().parse().unwrap_or_default()
     }
 
     /// Reads an HTTP request. Returns its head.
-    pub(super) fn request(&mut self) -> String {
+    pub(crate) fn request(&mut self) -> String {
         let head = self.read_until("\r\n\r\n");
         let length = header(&head, "content-length").and_then(|it| it.parse().ok()).unwrap_or(0);
         drop(self.stream.read_exact(&mut vec![0; length]));
         head
     }
 
-    pub(super) fn send(&mut self, bytes: impl AsRef<[u8]>) -> &mut Client {
+    pub(crate) fn send(&mut self, bytes: impl AsRef<[u8]>) -> &mut Client {
         drop(self.stream.get_mut().write_all(bytes.as_ref()));
         self
     }
 
     /// Sends a complete HTTP response. `head` is the status, and any headers.
-    pub(super) fn respond(&mut self, head: &str, body: impl AsRef<[u8]>) {
+    pub(crate) fn respond(&mut self, head: &str, body: impl AsRef<[u8]>) {
         let length = body.as_ref().len();
         self.send(format!("HTTP/1.1 {head}\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n")).send(body);
     }
 
     /// Accepts the WebSocket that `request` asks for, with further header lines.
-    pub(super) fn upgrade(mut self, request: &str, headers: &str) -> WebSocket<TcpStream> {
+    pub(crate) fn upgrade(mut self, request: &str, headers: &str) -> WebSocket<TcpStream> {
         let accept = derive_accept_key(header(request, "sec-websocket-key").unwrap_or_default().as_bytes());
         self.send("HTTP/1.1 101 Switching Protocols\r\nupgrade: websocket\r\nconnection: upgrade\r\n");
         self.send(format!("sec-websocket-accept: {accept}\r\n{headers}\r\n"));
@@ -132,12 +132,12 @@ impl Client {
     }
 
     /// Waits until the node closes the connection.
-    pub(super) fn wait(&mut self) {
+    pub(crate) fn wait(&mut self) {
         drop(self.stream.read_to_end(&mut Vec::new()));
     }
 }
 
-pub(super) fn header<'h>(head: &'h str, name: &str) -> Option<&'h str> {
+pub(crate) fn header<'h>(head: &'h str, name: &str) -> Option<&'h str> {
     let mut fields = head.lines().filter_map(|line| line.split_once(':'));
     fields.find(|(it, _)| it.eq_ignore_ascii_case(name)).map(|(_, value)| value.trim())
 }
