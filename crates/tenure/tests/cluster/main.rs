@@ -9,6 +9,7 @@ mod catalog;
 mod containers;
 mod dashboard;
 mod deployment;
+mod deployments;
 mod directors;
 mod dps;
 mod elsewhere;

@@ -1,0 +1,17 @@
+//! What deployments, failing stores and single customers' rows do to a cluster.
+//!
+//! These tests use only the command line and the API. To run them against another release, set `TENURE_TEST_PROGRAM`
+//! to its binary.
+
+mod aws;
+mod backup;
+mod catalogs;
+mod clusters;
+mod credentials;
+mod files;
+#[cfg(feature = "mongodb")]
+mod mongodb;
+mod readiness;
+mod rolling;
+mod status;
+mod store;
