@@ -75,6 +75,8 @@ pub struct Config {
     pub join: Vec<String>,
     /// So many fresh servers found a cluster.
     pub bootstrap_expect: Option<usize>,
+    /// How long an address in `join` must be silent before a new cluster is bootstrapped without it.
+    pub bootstrap_timeout: Duration,
     /// True if the node's disk ends with it.
     pub ephemeral: bool,
     /// True if a new cluster is to be founded from what this server has.
@@ -135,6 +137,8 @@ const API: SocketAddr = SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::LOCALHOST, 70
 const DATA: &str = "./tenure-data";
 /// What is logged unless asked otherwise: the consensus library tells of itself what concerns nobody.
 const LOG: &str = "info,openraft=off";
+/// The default of `--bootstrap-timeout`. It is long, because bootstrapping beside a live cluster makes two clusters.
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// The most starts per second that make sense; beyond it pacing does nothing.
 const STARTS_MAX: u32 = 1_000_000;
 
@@ -290,6 +294,7 @@ impl RawConfig {
             advertise: self.advertise,
             join,
             bootstrap_expect: self.bootstrap_expect,
+            bootstrap_timeout: self.bootstrap_timeout.map_or(BOOTSTRAP_TIMEOUT, |span| span.0),
             ephemeral: self.ephemeral.unwrap_or(false),
             force_new_cluster: self.force_new_cluster,
             role,

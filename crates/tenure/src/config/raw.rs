@@ -46,6 +46,9 @@ pub struct RawConfig {
     /// Found a cluster when so many fresh servers see each other, all started with the same --join.
     #[arg(long, env = "TENURE_BOOTSTRAP_EXPECT", value_name = "N")]
     pub bootstrap_expect: Option<usize>,
+    /// How long an address behind --join must be silent before a new cluster is bootstrapped without it [default: 10m].
+    #[arg(long, env = "TENURE_BOOTSTRAP_TIMEOUT", value_name = "SPAN")]
+    pub bootstrap_timeout: Option<Span>,
     /// This node's disk ends with it: when it is told to end, it leaves the cluster for ever [default: false].
     #[arg(long, env = "TENURE_EPHEMERAL", num_args = 0..=1, default_missing_value = "true", value_name = "BOOL")]
     pub ephemeral: Option<bool>,
@@ -199,6 +202,7 @@ impl RawConfig {
             advertise: self.advertise.or(file.advertise),
             join: self.join.or(file.join),
             bootstrap_expect: self.bootstrap_expect.or(file.bootstrap_expect),
+            bootstrap_timeout: self.bootstrap_timeout.or(file.bootstrap_timeout),
             ephemeral: self.ephemeral.or(file.ephemeral),
             force_new_cluster: self.force_new_cluster,
             role: self.role.or(file.role),

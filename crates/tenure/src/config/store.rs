@@ -3,11 +3,11 @@
 use std::{fmt, time::Duration};
 
 use clap::ValueEnum;
+use tenure_aws::DynamoDb;
 use tenure_connect::sink::postgres::Server;
 use tenure_store_journal::postgres::TABLE;
 
-/// A host of the store's database that says nothing for so long is passed over, unless `connect_timeout` says else.
-const HOST_PATIENCE: Duration = Duration::from_millis(800);
+use crate::identity::http;
 
 const STORES: &str =
     "embedded, which needs no other system, memory, postgres://USER@HOST/DATABASE and dynamodb://TABLE";
@@ -62,6 +62,17 @@ pub struct DynamoDbStore {
     pub endpoint: Option<String>,
 }
 
+impl DynamoDbStore {
+    /// A client for the table's region. No request is sent yet.
+    ///
+    /// # Errors
+    /// No region is known, or an AWS setting is invalid.
+    pub fn client(&self, connect_timeout: Duration) -> Result<DynamoDb, String> {
+        DynamoDb::new(http::aws(connect_timeout)?, self.region.as_deref(), self.endpoint.as_deref())
+            .map_err(|error| error.to_string())
+    }
+}
+
 /// A table of PostgreSQL. Its password is shown to nobody.
 #[derive(Clone, PartialEq, Eq)]
 pub struct PostgresStore {
@@ -71,12 +82,13 @@ pub struct PostgresStore {
 }
 
 impl PostgresStore {
-    /// The server, as it is reached.
+    /// The server. A host that has not completed the login after `host_timeout` is skipped, unless the URL sets
+    /// `connect_timeout`.
     ///
     /// # Errors
     /// The connection string is wrong, or a file that it names.
-    pub fn server(&self) -> Result<Server, String> {
-        Server::parse(&self.url, HOST_PATIENCE)
+    pub fn server(&self, host_timeout: Duration) -> Result<Server, String> {
+        Server::parse(&self.url, host_timeout)
     }
 }
 
@@ -133,7 +145,7 @@ fn postgres(url: &str) -> Result<StoreKind, String> {
         return Err("table names no table".to_owned());
     }
     let store = PostgresStore { url, table };
-    store.server()?;
+    store.server(Duration::ZERO)?;
     Ok(StoreKind::Database(JournalDatabase::Postgres(store)))
 }
 
@@ -179,7 +191,7 @@ mod tests {
     fn a_connection_string_may_name_the_table() {
         let store = parsed("postgres://me:pw@db.internal/ops?sslmode=disable&table=ops.b%20c");
         assert_eq!(
-            (store.table.as_str(), store.server().unwrap().to_string().as_str()),
+            (store.table.as_str(), store.server(Duration::ZERO).unwrap().to_string().as_str()),
             ("ops.b c", "db.internal:5432/ops")
         );
         assert_eq!(parsed("PostgreSQL://me@a,b:6432/ops").table, TABLE);
@@ -200,7 +212,7 @@ mod tests {
     #[test]
     fn no_complaint_and_no_log_line_shows_a_password() {
         let store = parsed("postgres://me:hunter2@h/d?sslmode=disable");
-        assert!(!format!("{store:?} {:?}", store.server()).contains("hunter2"));
+        assert!(!format!("{store:?} {:?}", store.server(Duration::ZERO)).contains("hunter2"));
         for wrong in
             ["postgres://me:hunter2@@h/d", "postgres://me:hunter2@h/d?sslmod=x", "me:hunter2@h", "etcd://hunter2@h"]
         {

@@ -37,6 +37,15 @@ fn every_flag_arrives() {
 }
 
 #[test]
+fn the_bootstrap_timeout_comes_from_the_flag_then_the_file_then_the_default() {
+    let timeout = |words: &[&str], file: &str| {
+        flags(words).or(RawConfig::from_text("tenure.toml", file).unwrap()).check().unwrap().bootstrap_timeout.as_secs()
+    };
+    let file = "bootstrap-timeout = \"2m\"";
+    assert_eq!([timeout(&["--bootstrap-timeout", "30s"], file), timeout(&[], file), timeout(&[], "")], [30, 120, 600]);
+}
+
+#[test]
 fn all_complaints_come_at_once() {
     let said = complaints(
         &"--name N! --api 0.0.0.0:7070 --peer x --join nowhere --store etcd://h --label zone --starts-per-second 0 --log a=b=c --session-ttl 3s"
