@@ -12,7 +12,7 @@ use std::{
 use futures_util::future::BoxFuture;
 use reqwest::{Client, RequestBuilder, StatusCode};
 use serde::Deserialize;
-use x509_cert::der::DateTime;
+use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
 use crate::{credentials::Credentials, environment::Environment, profile::Profile, refusal::innermost};
 
@@ -99,9 +99,8 @@ impl Issued {
 
 /// `2026-12-18T21:00:00Z`, with or without parts of seconds.
 fn date(text: &str) -> Result<SystemTime, String> {
-    let whole = text.split_once('.').map_or(text.to_owned(), |(whole, _)| format!("{whole}Z"));
-    let date: DateTime = whole.parse().map_err(|_| format!("its credentials end at {text:?}, which is no date"))?;
-    Ok(date.to_system_time())
+    let date = OffsetDateTime::parse(text, &Rfc3339);
+    date.map(SystemTime::from).map_err(|_| format!("its credentials end at {text:?}, which is no date"))
 }
 
 /// A question to an address that gives credentials out. No error has its path: a process that knows a container's has its role.

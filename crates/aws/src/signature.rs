@@ -1,15 +1,12 @@
 //! AWS's signature, version 4.
 
-use std::{
-    collections::BTreeMap,
-    time::{SystemTime, UNIX_EPOCH},
-};
+use std::{collections::BTreeMap, time::SystemTime};
 
 use ring::{
     digest::{SHA256, digest},
     hmac,
 };
-use x509_cert::der::DateTime;
+use time::UtcDateTime;
 
 use crate::credentials::Credentials;
 
@@ -43,8 +40,7 @@ pub struct Scope<'a> {
 
 /// The headers that a request must have besides its own, so that AWS believes it.
 pub fn sign(request: &Request<'_>, scope: &Scope<'_>, credentials: &Credentials) -> Vec<(&'static str, String)> {
-    let since = scope.time.duration_since(UNIX_EPOCH).unwrap_or_default();
-    let time = DateTime::from_unix_duration(since).unwrap_or(DateTime::INFINITY).to_string().replace(['-', ':'], "");
+    let time = timestamp(scope.time);
     let day = &time[..8];
     let mut added = vec![("x-amz-date", time.clone())];
     added.extend(credentials.token.iter().map(|token| ("x-amz-security-token", token.clone())));
@@ -76,6 +72,13 @@ pub fn sign(request: &Request<'_>, scope: &Scope<'_>, credentials: &Credentials)
     added
 }
 
+/// Such as `20150830T123600Z`.
+fn timestamp(time: SystemTime) -> String {
+    let time = UtcDateTime::from(time);
+    let ((year, month, day), (hour, minute, second)) = (time.to_calendar_date(), time.as_hms());
+    format!("{year:04}{:02}{day:02}T{hour:02}{minute:02}{second:02}Z", month as u8)
+}
+
 fn mac(key: &[u8], text: &str) -> Vec<u8> {
     hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text.as_bytes()).as_ref().to_vec()
 }
@@ -90,7 +93,7 @@ fn hex(bytes: &[u8]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
+    use std::time::{Duration, UNIX_EPOCH};
 
     use super::*;
 

@@ -1,9 +1,14 @@
 //! Times and dates as people write them (ISO 8601), as PostgreSQL stores them.
 
-use tenure_core::calendar;
+use time::{Date, Month};
 
 /// Days from 1970-01-01 to PostgreSQL's first day, 2000-01-01.
+#[cfg(any(feature = "mongodb", test))]
 const EPOCH_DAYS: i64 = 10_957;
+/// The Julian day number of 2000-01-01.
+const EPOCH_JULIAN_DAY: i32 = 2_451_545;
+/// The calendar repeats every 400 years, which have this many days.
+const CYCLE_DAYS: i64 = 146_097;
 const DAY_MICROS: i64 = 86_400_000_000;
 
 /// Microseconds since 2000-01-01, or none if it is no time. With `zoned`, an offset counts (none
@@ -43,7 +48,12 @@ pub(crate) fn written(micros: i64) -> String {
         i64::MIN => return "-infinity".to_owned(),
         _ => {}
     }
-    let (year, month, day) = calendar::date(micros.div_euclid(DAY_MICROS) + EPOCH_DAYS);
+    // An offset can carry a time into the year 10000, which `Date` cannot hold.
+    let days = micros.div_euclid(DAY_MICROS);
+    let date = Date::from_julian_day(EPOCH_JULIAN_DAY + days.rem_euclid(CYCLE_DAYS) as i32);
+    let date = date.expect("the years 2000 to 2399 are in range");
+    let (year, month, day) =
+        (i64::from(date.year()) + days.div_euclid(CYCLE_DAYS) * 400, date.month() as u8, date.day());
     let time = micros.rem_euclid(DAY_MICROS);
     let (seconds, fraction) = (time / 1_000_000, time % 1_000_000);
     let (h, m, s) = (seconds / 3600, seconds / 60 % 60, seconds % 60);
@@ -72,23 +82,8 @@ pub(crate) fn date(text: &str) -> Option<i32> {
         return endless(text, i32::MIN, i32::MAX);
     }
     let (year, month, day) = (digits(&text[..4])?, digits(&text[5..7])?, digits(&text[8..])?);
-    let leap = year % 4 == 0 && (year % 100 != 0 || year % 400 == 0);
-    let length = match month {
-        2 if leap => 29,
-        2 => 28,
-        4 | 6 | 9 | 11 => 30,
-        1..=12 => 31,
-        _ => return None,
-    };
-    let valid = year >= 1 && (1..=length).contains(&day);
-    valid.then(|| (days_since_1970(year, month, day) - EPOCH_DAYS) as i32)
-}
-
-/// Counts from March, so that the leap day is the year's last.
-fn days_since_1970(year: i64, month: i64, day: i64) -> i64 {
-    let (year, month) = if month > 2 { (year, month - 3) } else { (year - 1, month + 9) };
-    let within_year = (153 * month + 2) / 5 + day - 1;
-    year * 365 + year.div_euclid(4) - year.div_euclid(100) + year.div_euclid(400) + within_year - 719_468
+    let date = Date::from_calendar_date(year as i32, Month::try_from(month as u8).ok()?, day as u8).ok()?;
+    (year >= 1).then(|| date.to_julian_day() - EPOCH_JULIAN_DAY)
 }
 
 fn digits(text: &str) -> Option<i64> {
@@ -177,6 +172,13 @@ mod tests {
         assert_eq!(date("1900-02-29"), None);
         assert_eq!(date("1970-01-01"), Some(-(EPOCH_DAYS as i32)));
         assert_eq!(date("2024-12-31"), Some(9131));
+    }
+
+    #[test]
+    fn an_offset_can_carry_a_time_beyond_the_first_and_the_last_year() {
+        let in_utc = |text| written(timestamp(text, true).unwrap());
+        assert_eq!(in_utc("9999-12-31T23:00:00-02:00"), "10000-01-01 01:00:00");
+        assert_eq!(in_utc("0001-01-01T01:00:00+02:00"), "0000-12-31 23:00:00");
     }
 
     #[test]

@@ -15,7 +15,6 @@
 //! 10. [`director`]: where services and flows are, without a store.
 //! 11. [`transfer`]: flows that a dataspace's control plane starts and ends.
 
-pub mod calendar;
 pub mod catalog;
 pub mod checkpoint;
 pub mod director;

@@ -1,4 +1,5 @@
 use serde_json::json;
+use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use tokio::net::TcpListener;
 
 use super::*;
@@ -37,7 +38,7 @@ async fn a_call_is_signed_as_it_goes_over_the_wire() {
     let date = call.header("x-amz-date");
     let (day, time) = date.split_once('T').unwrap();
     let iso = format!("{}-{}-{}T{}:{}:{}", &day[..4], &day[4..6], &day[6..], &time[..2], &time[2..4], &time[4..]);
-    let time = iso.parse::<x509_cert::der::DateTime>().unwrap().to_system_time();
+    let time = OffsetDateTime::parse(&iso, &Rfc3339).unwrap().into();
     let scope = Scope { time, region: "eu-west-1", service: "dynamodb" };
     let again = sign(&request, &scope, &Credentials::new("AKID", "SECRET", Some("TOKEN".into())));
     assert_eq!(again.last().unwrap().1, call.header("authorization"));

@@ -8,7 +8,8 @@ use std::{
 };
 
 use ring::hmac::{self, HMAC_SHA256, Key};
-use tenure_core::{calendar, director::Prefix, id::ServiceName};
+use tenure_core::{director::Prefix, id::ServiceName};
+use time::UtcDateTime;
 
 use super::{
     authority::{Broken, derive, public_key},
@@ -77,8 +78,9 @@ pub enum Invalid {
 /// The day that is so many days from now, as tokens write it.
 pub fn day(ahead: u64) -> String {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |now| now.as_secs());
-    let (year, month, day) = calendar::date((now / DAY + ahead) as i64);
-    format!("{year:04}{month:02}{day:02}")
+    let then = i64::try_from(now.saturating_add(ahead.saturating_mul(DAY))).unwrap_or(i64::MAX);
+    let then = UtcDateTime::from_unix_timestamp(then).unwrap_or(UtcDateTime::MAX);
+    format!("{:04}{:02}{:02}", then.year(), then.month() as u8, then.day())
 }
 
 /// Whether a token may have that name: dots part it.
