@@ -2,6 +2,7 @@
 
 mod bank;
 mod chaos;
+mod conda;
 mod debian;
 mod dist;
 mod dynamodb;

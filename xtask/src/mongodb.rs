@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use crate::{
-    debian,
-    steps::{Failed, root, run},
+    conda,
+    steps::{Failed, root},
 };
 
 /// Where the tests look for it. Who has one already says so here.
@@ -15,12 +15,7 @@ pub(crate) fn program() -> Result<String, Failed> {
     if let Some(program) = installed() {
         return Ok(program);
     }
-    let installer = ["micromamba", "mamba", "conda"].into_iter().find(|program| debian::on_path(program));
-    let installer = installer.ok_or_else(|| {
-        Failed(format!("MongoDB is installed by micromamba or conda; get one, or name a mongod in {VARIABLE}"))
-    })?;
-    let from = ["--override-channels", "-c", "conda-forge", "mongodb=8"];
-    run("MongoDB", installer, &[&["create", "-y", "-q", "-p", &place().to_string_lossy()], &from[..]].concat())?;
+    conda::install("MongoDB", &["mongodb=8"], &place(), VARIABLE)?;
     installed().ok_or_else(|| Failed("MongoDB was installed, and yet is not there".to_owned()))
 }
 
