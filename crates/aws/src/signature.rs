@@ -64,7 +64,7 @@ pub fn sign(request: &Request<'_>, scope: &Scope<'_>, credentials: &Credentials)
     let text = format!("{ALGORITHM}\n{time}\n{place}\n{}", sha256(canonical.as_bytes()));
     let first = format!("AWS4{}", credentials.secret).into_bytes();
     let key = parts.iter().fold(first, |key, part| mac(&key, part));
-    let (id, signature) = (&credentials.id, hex(&mac(&key, &text)));
+    let (id, signature) = (&credentials.id, hex::encode(mac(&key, &text)));
     added.push((
         "authorization",
         format!("{ALGORITHM} Credential={id}/{place}, SignedHeaders={names}, Signature={signature}"),
@@ -84,11 +84,7 @@ fn mac(key: &[u8], text: &str) -> Vec<u8> {
 }
 
 fn sha256(bytes: &[u8]) -> String {
-    hex(digest(&SHA256, bytes).as_ref())
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(digest(&SHA256, bytes))
 }
 
 #[cfg(test)]

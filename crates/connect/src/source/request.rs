@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use hyper::{Uri, http::uri::InvalidUri};
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use tenure_core::flow::{
     Reason,
     reason::Code,
@@ -11,6 +12,10 @@ use tenure_core::flow::{
 
 use super::{conversation::Names, secrets::SourceSecrets};
 use crate::percent;
+
+/// The ASCII characters that are not allowed anywhere in a URL.
+const FORBIDDEN: &AsciiSet =
+    &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>').add(b'\\').add(b'^').add(b'`').add(b'{').add(b'|').add(b'}');
 
 /// The URL with its names filled in. A plain parameter may be a part of the URL itself, with all that belongs there, and so
 /// is whatever begins it. Anything else is nothing but text.
@@ -66,7 +71,7 @@ pub(super) fn shown(url: &str) -> String {
 
 /// Writes what no URL may hold as what it stands for.
 fn encoded(url: &str) -> String {
-    percent::encoded(url.trim(), |byte| matches!(byte, b'!'..=b'~') && !b"\"<>\\^`{|}".contains(&byte))
+    utf8_percent_encode(url.trim(), FORBIDDEN).to_string()
 }
 
 #[cfg(test)]

@@ -1,12 +1,18 @@
 //! Paths, compared by whole segments and whatever their percent-encoding.
 
-use std::{borrow::Borrow, fmt};
+use std::{
+    borrow::{Borrow, Cow},
+    fmt,
+};
 
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 use serde::{Deserialize, Serialize};
 
 /// What a director answers itself.
 const RESERVED: [&str; 4] = ["/v1", "/healthz", "/readyz", "/metrics"];
 const LENGTH_MAX: usize = 1024;
+/// Everything but the unreserved characters of RFC 3986.
+const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// A path with everything below it, in its one spelling. The root is empty within.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -42,19 +48,11 @@ pub(super) fn is_below(path: &str, prefix: &str) -> bool {
 
 /// Everything but letters, digits and `-._~` is encoded. An encoded `/` stays one, and parts no segments.
 pub(super) fn normalized(path: &str) -> String {
-    let (mut normal, mut rest) = (String::with_capacity(path.len()), path.as_bytes());
-    while let [first, tail @ ..] = rest {
-        let digit = |at: usize| char::from(*tail.get(at)?).to_digit(16);
-        let escaped = digit(0).zip(digit(1)).filter(|_| *first == b'%').map(|(high, low)| (high * 16 + low) as u8);
-        let byte = escaped.unwrap_or(*first);
-        if *first == b'/' || byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-            normal.push(byte.into());
-        } else {
-            normal.push_str(&format!("%{byte:02X}"));
-        }
-        rest = if escaped.is_some() { &tail[2..] } else { tail };
-    }
-    normal
+    let segments = path.split('/').map(|segment| {
+        let bytes: Cow<'_, [u8]> = percent_decode_str(segment).into();
+        percent_encode(&bytes, ENCODED).to_string()
+    });
+    segments.collect::<Vec<_>>().join("/")
 }
 
 impl Borrow<str> for Prefix {

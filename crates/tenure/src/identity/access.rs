@@ -125,7 +125,7 @@ impl Access {
         let first = secrets.iter().next().ok_or("there is no secret")?;
         let (said, authority) = (self.said(), public_key(secrets)?);
         let signature = hmac::sign(&key(first)?, said.as_bytes());
-        Ok(format!("{said}.{}.{}", hex(signature.as_ref()), hex(&authority)))
+        Ok(format!("{said}.{}.{}", hex::encode(signature), hex::encode(authority)))
     }
 
     /// For nodes, of which one may know another secret first: a token for each, with commas between them.
@@ -153,7 +153,7 @@ impl Access {
         let role = [AccessRole::Read, AccessRole::Admin, AccessRole::Advertise, AccessRole::Director]
             .into_iter()
             .find(|known| known.as_str() == role);
-        let (Some(role), Some(signature)) = (role, bytes(signature)) else { return Err(Invalid::Malformed) };
+        let (Some(role), Some(signature)) = (role, hex::decode(signature).ok()) else { return Err(Invalid::Malformed) };
         let access = Access { role, name: name.to_owned(), until: until.to_owned() };
         let said = access.said();
         let ours = |secret| key(secret).is_ok_and(|key| hmac::verify(&key, said.as_bytes(), &signature).is_ok());
@@ -167,21 +167,11 @@ impl Access {
 /// The cluster to which a token belongs, for those who call it.
 pub fn cluster_of(token: &str) -> Option<[u8; 32]> {
     let (_, authority) = token.trim().strip_prefix(KIND)?.rsplit_once('.')?;
-    bytes(authority)?.try_into().ok()
+    hex::decode(authority).ok()?.try_into().ok()
 }
 
 fn key(secret: &[u8]) -> Result<Key, Broken> {
     Ok(Key::new(HMAC_SHA256, &derive(secret, "access tokens")?))
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-fn bytes(hex: &str) -> Option<Vec<u8>> {
-    let digits: Option<Vec<u8>> = hex.chars().map(|c| c.to_digit(16).map(|digit| digit as u8)).collect();
-    let digits = digits.filter(|digits| digits.len().is_multiple_of(2))?;
-    Some(digits.chunks_exact(2).map(|pair| pair[0] << 4 | pair[1]).collect())
 }
 
 #[cfg(test)]

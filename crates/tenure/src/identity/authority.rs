@@ -64,8 +64,7 @@ fn authority(secret: &[u8]) -> Result<(CertificateParams, KeyPair), Broken> {
 }
 
 fn name_of(authority: &[u8]) -> String {
-    let print: String = authority.iter().take(4).map(|byte| format!("{byte:02x}")).collect();
-    format!("tenure {print}")
+    format!("tenure {}", hex::encode(&authority[..authority.len().min(4)]))
 }
 
 /// For a node of that name, whose API is called under `names`. It is taken, and takes others, if both know one of the

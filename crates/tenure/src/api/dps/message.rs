@@ -107,7 +107,7 @@ fn local(name: &str) -> &str {
 
 /// 32 hex digits of its SHA-256.
 pub(super) fn hashed(text: &str) -> String {
-    digest(&SHA256, text.as_bytes()).as_ref()[..16].iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(&digest(&SHA256, text.as_bytes()).as_ref()[..16])
 }
 
 /// An id that no flow may have is replaced by its hash, and so is one that looks like a hash.

@@ -4,6 +4,8 @@
 
 use std::collections::BTreeMap;
 
+use percent_encoding::percent_decode_str;
+
 /// What a URL's own characters have to be within a user's name or a password.
 const ESCAPES: &str = "the connection string holds an `@`, `/`, `?` or `#` where it can be a piece of the password; \
     write `@` as %40, `/` as %2F, `?` as %3F, `#` as %23 and `%` as %25";
@@ -213,22 +215,7 @@ fn host_and_port(text: &str) -> (&str, &str) {
 
 /// `%40` is `@`. A `%` that begins no such thing is itself.
 fn decoded(text: &str) -> Vec<u8> {
-    let digit = |byte: u8| char::from(byte).to_digit(16);
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let [first, after @ ..] = rest {
-        let escaped = match after {
-            [high, low, ..] if *first == b'%' => digit(*high).zip(digit(*low)),
-            _ => None,
-        };
-        let (byte, left) = match escaped {
-            Some((high, low)) => ((high * 16 + low) as u8, &after[2..]),
-            None => (*first, after),
-        };
-        bytes.push(byte);
-        rest = left;
-    }
-    bytes
+    percent_decode_str(text).collect()
 }
 
 /// `host=h password='it\'s'`
