@@ -77,12 +77,36 @@ impl Timing {
         self.election_max * 2 + VOTE_ROUND
     }
 
+    /// The `valid` to use if none is configured. It grows with a `ttl` above the default, to 0.7 of it, as far as T1
+    /// allows. It is never less than the standard value.
+    pub fn default_valid(&self) -> Duration {
+        let limit = self.earliest_expiry().saturating_sub(self.stop_budget);
+        self.scaled(Timing::default().valid, limit)
+    }
+
+    /// The `rpc_timeout` to use if none is configured. It grows with a `ttl` above the default, to 0.16 of it, as far
+    /// as T2 and T3 allow with this `valid`. It is never less than the standard value.
+    pub fn default_rpc_timeout(&self) -> Duration {
+        let spare = self.valid.saturating_sub(self.renew);
+        self.scaled(Timing::default().rpc_timeout, (spare / 2).min(spare.saturating_sub(self.failover_max())))
+    }
+
+    /// `standard` in proportion to `ttl`, in whole milliseconds: at most `limit`, but at least `standard`.
+    fn scaled(&self, standard: Duration, limit: Duration) -> Duration {
+        let millis = standard.as_millis() * self.ttl.as_millis() / Timing::default().ttl.as_millis();
+        Duration::from_millis(u64::try_from(millis.min(limit.as_millis())).unwrap_or(u64::MAX)).max(standard)
+    }
+
+    /// `ttl` on the holder's clock, if that is as slow and the store's as fast as is tolerated.
+    fn earliest_expiry(&self) -> Duration {
+        self.ttl * 1000u32.saturating_sub(self.rate_error_permille) / (1000 + self.rate_error_permille)
+    }
+
     /// Names every inequality that does not hold, with its numbers and what would mend it.
     pub fn check(&self) -> Result<(), Vec<String>> {
         let mut wrong = Vec::new();
-        let (over, under) = (1000 + self.rate_error_permille, 1000u32.saturating_sub(self.rate_error_permille));
         let silent_by = self.valid + self.stop_budget;
-        let expires_after = self.ttl * under / over;
+        let expires_after = self.earliest_expiry();
         if silent_by > expires_after {
             wrong.push(format!(
                 "T1: a node must be silent before its session can expire: session-valid {:?} + stop-budget {:?} = {silent_by:?} \
@@ -324,6 +348,51 @@ mod tests {
         assert!(hasty.check().unwrap_err()[0].starts_with("stop-budget"));
         let slow = Timing { heartbeat: Duration::from_millis(150), ..good };
         assert!(slow.check().is_err());
+    }
+
+    /// `valid` and `rpc_timeout` in milliseconds, if neither is configured.
+    fn defaults_for(mut timing: Timing) -> (u128, u128) {
+        timing.valid = timing.default_valid();
+        (timing.valid.as_millis(), timing.default_rpc_timeout().as_millis())
+    }
+
+    #[test]
+    fn validity_and_rpc_timeout_grow_with_a_longer_session_and_never_shrink() {
+        let with_ttl = |seconds| Timing { ttl: Duration::from_secs(seconds), ..Timing::default() };
+        assert_eq!(defaults_for(with_ttl(3)), (3500, 800));
+        assert_eq!(defaults_for(with_ttl(5)), (3500, 800));
+        assert_eq!(defaults_for(with_ttl(30)), (21_000, 4800));
+        // T1 leaves 29.405 s for validity and the stop budget.
+        assert_eq!(defaults_for(Timing { stop_budget: Duration::from_secs(20), ..with_ttl(30) }), (9405, 4202));
+        // With a configured validity of 3.5 s, T3 leaves 1.1 s.
+        assert_eq!(with_ttl(30).default_rpc_timeout(), Duration::from_millis(1100));
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn settings_that_are_valid_with_the_standard_values_stay_valid_with_the_scaled_ones(
+            ttl in 3000u64..40_000,
+            renew in 100u64..2000,
+            stop_budget in 500u64..15_000,
+            election_max in 300u64..1200,
+            valid in proptest::option::of(2000u64..20_000),
+            rpc_timeout in proptest::option::of(100u64..2000),
+        ) {
+            let (ms, standard) = (Duration::from_millis, Timing::default());
+            let fixed = Timing {
+                ttl: ms(ttl),
+                renew: ms(renew),
+                stop_budget: ms(stop_budget),
+                election_max: ms(election_max),
+                valid: valid.map_or(standard.valid, ms),
+                rpc_timeout: rpc_timeout.map_or(standard.rpc_timeout, ms),
+                ..standard
+            };
+            let mut scaled = Timing { valid: valid.map_or(fixed.default_valid(), ms), ..fixed };
+            scaled.rpc_timeout = rpc_timeout.map_or(scaled.default_rpc_timeout(), ms);
+            assert!(fixed.check().is_err() || scaled.check().is_ok(), "{scaled:?}");
+            assert!(scaled.valid >= fixed.valid && scaled.rpc_timeout >= fixed.rpc_timeout, "{scaled:?}");
+        }
     }
 
     #[test]

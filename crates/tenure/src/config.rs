@@ -330,17 +330,19 @@ impl RawConfig {
     fn timing(&self) -> Timing {
         let known = Timing::default();
         let or = |given: Option<Span>, known: Duration| given.map_or(known, |span| span.0);
-        Timing {
+        let mut timing = Timing {
             ttl: or(self.session_ttl, known.ttl),
             renew: or(self.renew, known.renew),
-            rpc_timeout: or(self.rpc_timeout, known.rpc_timeout),
-            valid: or(self.session_valid, known.valid),
             stop_budget: or(self.stop_budget, known.stop_budget),
-            rate_error_permille: known.rate_error_permille,
             heartbeat: or(self.heartbeat, known.heartbeat),
             election_min: or(self.election_min, known.election_min),
             election_max: or(self.election_max, known.election_max),
-        }
+            ..known
+        };
+        // In this order, because the default RPC timeout depends on the validity.
+        timing.valid = or(self.session_valid, timing.default_valid());
+        timing.rpc_timeout = or(self.rpc_timeout, timing.default_rpc_timeout());
+        timing
     }
 }
 

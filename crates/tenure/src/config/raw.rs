@@ -109,13 +109,14 @@ pub struct RawConfig {
     /// How long nodes are measured before busy ones trade flows; for trying it out [default: 5m].
     #[arg(long, env = "TENURE_TRADE_EVERY", value_name = "SPAN", help_heading = "Timing")]
     pub trade_every: Option<Span>,
-    /// How long a node trusts its last confirmed renewal, counted from its send [default: 3500ms].
+    /// How long a node trusts its last confirmed renewal, counted from its send [default: 3500ms, or up to 0.7 of a
+    /// longer --session-ttl].
     #[arg(long, env = "TENURE_SESSION_VALID", value_name = "SPAN", help_heading = "Timing")]
     pub session_valid: Option<Span>,
     /// How often a node renews its session [default: 1s].
     #[arg(long, env = "TENURE_RENEW", value_name = "SPAN", help_heading = "Timing")]
     pub renew: Option<Span>,
-    /// How long one call to the store may take [default: 800ms].
+    /// How long one call to the store may take [default: 800ms, or up to 0.16 of a longer --session-ttl].
     #[arg(long, env = "TENURE_RPC_TIMEOUT", value_name = "SPAN", help_heading = "Timing")]
     pub rpc_timeout: Option<Span>,
     /// How long a node may take to stop a flow that must not outlive its session [default: 1s].

@@ -46,6 +46,17 @@ fn the_bootstrap_timeout_comes_from_the_flag_then_the_file_then_the_default() {
 }
 
 #[test]
+fn a_longer_session_lengthens_only_the_timeouts_that_are_not_given() {
+    let millis = |words: &[&str]| {
+        let timing = flags(&[&["--session-ttl", "30s"], words].concat()).check().unwrap().timing;
+        (timing.valid.as_millis(), timing.rpc_timeout.as_millis())
+    };
+    assert_eq!(millis(&[]), (21_000, 4800));
+    assert_eq!(millis(&["--rpc-timeout", "500ms"]), (21_000, 500));
+    assert_eq!(millis(&["--session-valid", "5s"]), (5000, 2000));
+}
+
+#[test]
 fn all_complaints_come_at_once() {
     let said = complaints(
         &"--name N! --api 0.0.0.0:7070 --peer x --join nowhere --store etcd://h --label zone --starts-per-second 0 --log a=b=c --session-ttl 3s"
