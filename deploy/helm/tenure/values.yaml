@@ -1,0 +1,43 @@
+image:
+  # Required. No image is published, so build and push your own: see README.md.
+  repository: ""
+  # Defaults to the chart's appVersion.
+  tag: ""
+imagePullSecrets: []
+
+# Every pod is a server and runs flows. With the embedded store, use 3 or 5.
+replicas: 3
+
+# `embedded`, or the URL of a database without its password: postgres://USER@HOST/DATABASE or dynamodb://TABLE.
+# A cluster cannot change its store in place.
+store: embedded
+
+# The secret that all nodes share. With neither value, the chart generates one and keeps it across upgrades.
+secret:
+  # The secret itself, at least 32 characters.
+  value: ""
+  # The name of your own Secret, which has the key `secret`.
+  existing: ""
+
+# Each pod's data directory. Use block storage, not a network file system.
+persistence:
+  size: 1Gi
+  # Defaults to the cluster's default class.
+  storageClass: ""
+
+# There is no CPU limit, because a throttled node can miss the renewal of its session.
+resources:
+  requests: { cpu: 500m, memory: 1Gi }
+  limits: { memory: 1Gi }
+
+# Secrets of flows, and further TENURE_* settings. These four have the format of a container's `env`, `envFrom` and
+# `volumeMounts`, and of a pod's `volumes`.
+extraEnv: []
+extraEnvFrom: []
+extraVolumeMounts: []
+extraVolumes: []
+
+# An existing service account, for example one with an IAM role. Tenure does not use the Kubernetes API.
+serviceAccountName: ""
+nodeSelector: {}
+tolerations: []
