@@ -16,7 +16,7 @@ use crate::{
     driver::{Failed, If, JournalRow, Space},
     entry::{Entry, Unreadable, decode, encode},
     pieces,
-    recovery::{Pause, UNSEEN},
+    recovery::Pause,
     replica::{Continuation, Mark, Replica, weight},
     shared::{Shared, draw},
     snapshot,
@@ -227,7 +227,8 @@ impl Appender {
                 return Err(draft.undone(why));
             }
             if Instant::now() >= until {
-                return Err(draft.undone(Trouble::not_now("too many others write at the same time")));
+                let contended = || Trouble::not_now("too many others write at the same time");
+                return Err(draft.undone(self.shared.database.append_error().map_or_else(contended, Trouble::Failed)));
             }
         }
     }
@@ -250,6 +251,11 @@ impl Appender {
                     return Err(draft.undone(Trouble::not_now(why)));
                 }
                 Ok(None) => (),
+                Err(Trouble::Failed(read)) => {
+                    // The read may only have run out of the time that a rejected write has used up.
+                    let write = self.shared.database.append_error().filter(|write| !write.is_timeout());
+                    return Err(draft.undone(Trouble::Failed(write.unwrap_or(read))));
+                }
                 Err(why) => return Err(draft.undone(why)),
             }
             if self.end(draft.tag) != (mark, before) || Instant::now() >= until {
@@ -331,9 +337,9 @@ impl Appender {
 
     /// All that is in the journal was seen.
     fn has_looked(&mut self) {
-        let now = Instant::now();
+        let (now, max_unseen) = (Instant::now(), self.max_unseen());
         let before = std::mem::replace(&mut self.looked, now);
-        if let Some(pause) = self.pause.as_mut().filter(|_| now - before > UNSEEN) {
+        if let Some(pause) = self.pause.as_mut().filter(|_| now - before > max_unseen) {
             pause.since = now;
         }
     }

@@ -1,100 +1,33 @@
 //! The database as a server uses it: asked again while there is time, and known to be well or not.
 
 use std::{
-    collections::BTreeMap,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
+use tenure_store::TimeoutScale;
 use tokio::time::{Instant, sleep, timeout_at};
-use tracing::{info, warn};
 
-use crate::driver::{Driver, Failed, If, JournalRow, Page, Space};
+use crate::{
+    backoff::Backoff,
+    driver::{Driver, Failed, If, JournalRow, Page, Space},
+    health::{DatabaseHealth, Health, RequestKind, Verb},
+};
 
-/// A pause before a call that had no answer is made again.
+/// The minimum pause before a retry. [`Backoff`] adds to it once failures repeat.
 const AGAIN: Duration = Duration::from_millis(20);
-/// A database that does not do something for so long is told of in the log.
-const SILENT: Duration = Duration::from_secs(2);
-/// Renewals that are no further apart show that leases could be renewed all the time. A server renews its own once a second.
-const RENEWABLE: Duration = Duration::from_millis(1_500);
-/// After so long without one, somebody should try.
-const UNSURE: Duration = Duration::from_millis(1_100);
-/// What has not been tried again for so long says nothing about the database of now.
-const RECENT: Duration = Duration::from_secs(4);
+const NO_RESPONSE: &str = "the database does not answer";
 
 /// A driver, and how its database is.
 pub(crate) struct Database {
     driver: Arc<dyn Driver>,
     health: Mutex<Health>,
-}
-
-/// How a database is, as far as a server knows.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct DatabaseHealth {
-    /// How long its last answer took.
-    pub took: Duration,
-    /// True if it has not answered for a while, or does not write.
-    pub silent: bool,
-}
-
-/// What a database may do while it does not do the other.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum Verb {
-    Read,
-    Write,
-}
-
-const RENEWAL: (Space, Verb) = (Space::Lease, Verb::Write);
-
-/// Calls of one kind that have failed, and none since that has not.
-#[derive(Clone, Copy, Debug)]
-struct Failing {
-    since: Instant,
-    last: Instant,
-}
-
-impl Failing {
-    fn lasts(&self) -> Duration {
-        self.last - self.since
-    }
-}
-
-#[derive(Debug, Default)]
-struct Health {
-    took: Duration,
-    failing: BTreeMap<(Space, Verb), Failing>,
-    /// The first and the last of the renewals that show that leases could be renewed in between.
-    renewable: Option<(Instant, Instant)>,
-    /// The log says that something is wrong.
-    told: bool,
-}
-
-impl Health {
-    fn answered(&mut self, kind: (Space, Verb), took: Duration, now: Instant) {
-        self.took = took;
-        self.failing.remove(&kind);
-        if kind == RENEWAL {
-            let first = self.renewable.filter(|(_, last)| now - *last <= RENEWABLE).map_or(now, |(first, _)| first);
-            self.renewable = Some((first, now));
-        }
-    }
-
-    fn failed(&mut self, kind: (Space, Verb), begun: Instant, now: Instant) {
-        self.failing.entry(kind).or_insert(Failing { since: begun, last: now }).last = now;
-    }
-
-    fn renewable_since(&self, now: Instant) -> Instant {
-        self.renewable.filter(|(_, last)| now - *last <= RENEWABLE).map_or(now, |(first, _)| first)
-    }
-
-    fn is_silent(&self, now: Instant) -> bool {
-        self.failing.values().any(|failing| failing.lasts() > SILENT && now - failing.last < RECENT)
-    }
+    backoff: Backoff,
 }
 
 impl Database {
-    pub(crate) fn new(driver: Arc<dyn Driver>) -> Database {
-        Database { driver, health: Mutex::default() }
+    pub(crate) fn new(driver: Arc<dyn Driver>, scale: TimeoutScale) -> Database {
+        Database { driver, health: Mutex::new(Health::new(scale)), backoff: Backoff::default() }
     }
 
     fn health(&self) -> MutexGuard<'_, Health> {
@@ -102,13 +35,17 @@ impl Database {
     }
 
     pub(crate) fn pulse(&self) -> DatabaseHealth {
-        let health = self.health();
-        DatabaseHealth { took: health.took, silent: health.is_silent(Instant::now()) }
+        self.health().report(Instant::now())
+    }
+
+    /// Why writes to the log fail, if the last one did.
+    pub(crate) fn append_error(&self) -> Option<Failed> {
+        self.health().error((Space::Log, Verb::Write)).cloned()
     }
 
     /// Whether it has to be tried if leases can be renewed.
     pub(crate) fn is_unsure(&self) -> bool {
-        self.health().renewable.is_none_or(|(_, last)| last.elapsed() >= UNSURE)
+        self.health().is_unsure(Instant::now())
     }
 
     /// Since when leases could be renewed, for all that this server knows: not before now, if it does not.
@@ -119,7 +56,7 @@ impl Database {
     /// A page of rows, asked for until there is one or the time is over.
     pub(crate) async fn read(&self, space: Space, from: u64, until: Instant) -> Result<Page, Failed> {
         loop {
-            match self.once((space, Verb::Read), until, self.driver.read(space, from)).await {
+            match self.once((space, Verb::Read), until, || self.driver.read(space, from)).await {
                 Err(failed) if Instant::now() + AGAIN >= until => return Err(failed),
                 Err(_) => sleep(AGAIN).await,
                 answered => return answered,
@@ -135,7 +72,7 @@ impl Database {
         condition: If,
         until: Instant,
     ) -> Result<bool, Failed> {
-        self.once((space, Verb::Write), until, self.driver.put(space, row, condition)).await
+        self.once((space, Verb::Write), until, || self.driver.put(space, row, condition)).await
     }
 
     /// Writes a row where none is, whatever becomes of answers. Whether it is there.
@@ -157,88 +94,51 @@ impl Database {
     }
 
     pub(crate) async fn remove(&self, space: Space, at: u64, tag: u64, until: Instant) -> Result<bool, Failed> {
-        self.once((space, Verb::Write), until, self.driver.remove(space, at, tag)).await
+        self.once((space, Verb::Write), until, || self.driver.remove(space, at, tag)).await
     }
 
     pub(crate) async fn trim(&self, space: Space, below: u64) -> Result<(), Failed> {
         self.driver.trim(space, below).await
     }
 
-    async fn once<T>(
+    /// Sends one request as soon as the backoff allows it.
+    async fn once<T, F: Future<Output = Result<T, Failed>>>(
         &self,
-        kind: (Space, Verb),
+        kind: RequestKind,
         until: Instant,
-        call: impl Future<Output = Result<T, Failed>>,
+        call: impl FnOnce() -> F,
     ) -> Result<T, Failed> {
+        // A write that is sent at the last moment would turn a definite failure into an unknown outcome.
+        if !self.backoff.wait(kind, until - AGAIN).await {
+            return Err(Failed::NotSent(self.cause(kind)));
+        }
         let begun = Instant::now();
-        let answer = match timeout_at(until, call).await {
-            Ok(answer) => answer,
-            Err(_) => Err(Failed::NoAnswer("the database does not answer".to_owned())),
-        };
-        self.feel(kind, begun, answer.as_ref().err());
-        answer
+        let answer = timeout_at(until, call()).await.unwrap_or_else(|_| Err(Failed::NoAnswer(NO_RESPONSE.to_owned())));
+        self.record(kind, begun, answer.as_ref().err());
+        answer.map_err(|failed| match failed {
+            Failed::NotSent(_) if failed.is_timeout() => Failed::NotSent(self.cause(kind)),
+            Failed::NoAnswer(_) if failed.is_timeout() => Failed::NoAnswer(self.cause(kind)),
+            failed => failed,
+        })
     }
 
-    fn feel(&self, kind: (Space, Verb), begun: Instant, failed: Option<&Failed>) {
+    /// The most informative error among the current failures of this kind.
+    fn cause(&self, kind: RequestKind) -> String {
+        self.health().error(kind).map_or(NO_RESPONSE, Failed::why).to_owned()
+    }
+
+    fn record(&self, kind: RequestKind, begun: Instant, failed: Option<&Failed>) {
         let (now, health) = (Instant::now(), &mut *self.health());
         match failed {
-            None => health.answered(kind, now - begun, now),
-            Some(_) => health.failed(kind, begun, now),
-        }
-        let is_silent = health.is_silent(now);
-        if std::mem::replace(&mut health.told, is_silent) == is_silent {
-            return;
-        }
-        match failed {
+            None => {
+                self.backoff.succeeded(kind);
+                health.answered(kind, now - begun, now);
+            }
             Some(failed) => {
-                warn!("the database keeps no journal at the moment, and the cluster cannot be changed: {failed}")
-            }
-            None => info!("the database keeps the journal again"),
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn ms(ms: u64) -> Duration {
-        Duration::from_millis(ms)
-    }
-
-    /// How a database is that answers looks five times a second, and renewals once a second, if at all.
-    fn after(seconds: u64, is_writing: impl Fn(u64) -> bool) -> (Instant, Health) {
-        let (begin, mut health) = (Instant::now(), Health::default());
-        for look in 0..=seconds * 5 {
-            let now = begin + ms(look * 200);
-            health.answered((Space::Lease, Verb::Read), ms(1), now);
-            match is_writing(look / 5) {
-                _ if look % 5 > 0 => (),
-                true => health.answered(RENEWAL, ms(1), now),
-                false => health.failed(RENEWAL, now, now),
+                self.backoff.failed(kind);
+                health.failed(kind, failed, begun, now);
             }
         }
-        (begin, health)
-    }
-
-    #[test]
-    fn a_database_that_only_reads_renews_nothing_and_its_silence_is_told() {
-        let (begin, health) = after(10, |second| second < 3);
-        let now = begin + ms(10_000);
-        assert_eq!(health.renewable_since(now), now);
-        assert!(health.is_silent(now));
-        let (begin, health) = after(10, |second| !(3..6).contains(&second));
-        let now = begin + ms(10_000);
-        assert_eq!(health.renewable_since(now), begin + ms(6_000), "from the first renewal after it");
-        assert!(!health.is_silent(now));
-    }
-
-    #[test]
-    fn who_has_not_tried_or_stood_still_does_not_know_whether_anybody_could_renew() {
-        let (begin, health) = after(3, |_| true);
-        assert_eq!(health.renewable_since(begin + ms(4_500)), begin);
-        let later = begin + ms(4_501);
-        assert_eq!(health.renewable_since(later), later);
-        assert_eq!(Health::default().renewable_since(later), later);
+        health.log(now);
     }
 }

@@ -83,6 +83,13 @@ impl Failed {
             Failed::NotSent(why) | Failed::NoAnswer(why) => why,
         }
     }
+
+    /// Whether this only reports that time ran out, and so names no cause. Logins and HTTP clients report their errors as
+    /// text, so the text decides. This affects which error is shown, and nothing else.
+    pub(crate) fn is_timeout(&self) -> bool {
+        const PHRASES: [&str; 4] = ["not answer", "no answer", "timed out", "deadline has elapsed"];
+        PHRASES.iter().any(|phrase| self.why().contains(phrase))
+    }
 }
 
 impl fmt::Display for Failed {

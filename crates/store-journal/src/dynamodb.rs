@@ -8,9 +8,14 @@ use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use futures_util::future::BoxFuture;
 use serde_json::{Value, json};
 use tenure_aws::{AwsRefusal, DynamoDb, Error, RefusalKind};
+use tenure_store::TimeoutScale;
 use tokio::time::{Instant, sleep};
+use tracing::warn;
 
-use crate::driver::{Driver, Failed, If, JournalRow, Page, Space, Unopened};
+use crate::{
+    backoff::jittered_pause,
+    driver::{Driver, Failed, If, JournalRow, Page, Space, Unopened},
+};
 
 pub use schema::{TABLE, schema};
 
@@ -18,12 +23,18 @@ pub use schema::{TABLE, schema};
 const BATCH: usize = 25;
 /// A call is not repeated with less time than this: it might be done and have no answer.
 const ANSWER: Duration = Duration::from_millis(100);
-/// Finding credentials, and a first connection, take longer than a call.
+/// Finding credentials, and a first connection, take longer than a call. Scaled with the RPC timeout.
 const OPENING: Duration = Duration::from_secs(10);
 /// A table is made in seconds.
 const MAKING: Duration = Duration::from_secs(60);
 /// So often it is looked whether it is there.
 const LOOK: Duration = Duration::from_millis(250);
+/// The first pause after a conflict with another transaction, which is over in milliseconds.
+const CONFLICT_PAUSE: Duration = Duration::from_millis(30);
+/// The first pause after throttling. It allows about three attempts within the default timeout.
+const THROTTLED_PAUSE: Duration = Duration::from_millis(200);
+/// Both pauses double with each retry, up to this.
+const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 /// A table with the keys `p` (the space) and `n` (the row's number), and with `t` (its tag) and `b` (its body).
 #[derive(Clone, Debug)]
@@ -42,12 +53,12 @@ impl DynamoDbTable {
         let table = DynamoDbTable { dynamodb, name: name.to_owned(), patience };
         let end = Instant::now() + MAKING;
         while Instant::now() < end {
-            match table.call("DescribeTable", &json!({ "TableName": name }), OPENING).await {
+            match table.call("DescribeTable", &json!({ "TableName": name }), table.opening_timeout()).await {
                 Ok(answer) => match answer["Table"]["TableStatus"].as_str().unwrap_or_default() {
                     _ if !schema::is_ours(&answer["Table"]) => {
                         return Err(table.unusable("is not Tenure's: it has other keys. Name another one"));
                     }
-                    "ACTIVE" | "UPDATING" => return Ok(table),
+                    "ACTIVE" | "UPDATING" => return table.check_replication(&answer["Table"]).map(|()| table),
                     "CREATING" => {}
                     status => return Err(table.unusable(&format!("cannot be used: it is {status}"))),
                 },
@@ -59,9 +70,35 @@ impl DynamoDbTable {
         Err(table.unusable(&format!("is still being made after {} s", MAKING.as_secs())))
     }
 
+    fn opening_timeout(&self) -> Duration {
+        TimeoutScale::new(self.patience).apply(OPENING)
+    }
+
+    /// Rejects a global table that cannot hold a journal, and warns about one that is easy to misuse.
+    fn check_replication(&self, description: &Value) -> Result<(), Unopened> {
+        if description["MultiRegionConsistency"] == "STRONG" {
+            return Err(self.unusable(
+                "is a global table with MultiRegionConsistency STRONG, which does not support the transactions that the \
+                 store needs. Use a table in a single region",
+            ));
+        }
+        let replicas = description["Replicas"].as_array().into_iter().flatten();
+        let regions: Vec<&str> = replicas.filter_map(|replica| replica["RegionName"].as_str()).collect();
+        if !regions.is_empty() {
+            warn!(
+                "the DynamoDB table {} is a global table with replicas in {}; all servers must use the region {}, because \
+                 writes in two regions overwrite each other",
+                self.name,
+                regions.join(", "),
+                self.dynamodb.region()
+            );
+        }
+        Ok(())
+    }
+
     /// Has it made. It takes a while until it can be used.
     async fn make(&self) -> Result<(), Unopened> {
-        match self.call("CreateTable", &schema::definition(&self.name), OPENING).await {
+        match self.call("CreateTable", &schema::definition(&self.name), self.opening_timeout()).await {
             // Another server may have been quicker.
             Ok(_) | Err(Error::Refused(AwsRefusal { why: RefusalKind::InUse, .. })) => Ok(()),
             Err(Error::Refused(why)) => Err(self.unusable(&format!(
@@ -76,19 +113,23 @@ impl DynamoDbTable {
         Unopened::Unusable(format!("the DynamoDB table {} in {} {why}", self.name, self.dynamodb.region()))
     }
 
-    /// One call, and again while only others are in its way.
+    /// Sends a request, and retries it with backoff after a conflict or throttling.
     async fn call(&self, operation: &str, parameters: &Value, within: Duration) -> Result<Value, Error> {
-        let end = Instant::now() + within;
+        let (end, mut retries) = (Instant::now() + within, 0);
         loop {
             let left = end.saturating_duration_since(Instant::now());
             let result = self.dynamodb.call(operation, parameters, left).await;
-            match &result {
-                Err(Error::Refused(refusal)) if is_in_the_way(&refusal.why) => pause().await,
+            let first_pause = match &result {
+                Err(Error::Refused(refusal)) if is_throttled(&refusal.why) => THROTTLED_PAUSE,
+                Err(Error::Refused(refusal)) if is_in_the_way(&refusal.why) => CONFLICT_PAUSE,
                 _ => return result,
-            }
-            if Instant::now() + ANSWER > end {
+            };
+            let pause = jittered_pause(first_pause, MAX_PAUSE, retries);
+            if Instant::now() + pause + ANSWER > end {
                 return result;
             }
+            sleep(pause).await;
+            retries += 1;
         }
     }
 
@@ -136,7 +177,7 @@ impl DynamoDbTable {
     async fn remove_all(&self, keys: &[Value]) -> Result<(), Failed> {
         let requests = keys.iter().map(|key| json!({ "DeleteRequest": { "Key": key } }));
         let mut left: Vec<Value> = requests.collect();
-        let mut end = Instant::now() + self.patience;
+        let (mut end, mut retries) = (Instant::now() + self.patience, 0);
         while !left.is_empty() {
             let parameters = json!({ "RequestItems": { self.name.as_str(): left } });
             let mut answer = self.call("BatchWriteItem", &parameters, self.patience).await.map_err(failed)?;
@@ -150,7 +191,8 @@ impl DynamoDbTable {
                 return Err(Failed::NoAnswer(format!("DynamoDB is too busy to remove rows of {}", self.name)));
             }
             left = rest;
-            pause().await;
+            sleep(jittered_pause(CONFLICT_PAUSE, MAX_PAUSE, retries)).await;
+            retries += 1;
         }
         Ok(())
     }
@@ -260,10 +302,9 @@ fn is_in_the_way(why: &RefusalKind) -> bool {
     }
 }
 
-/// Of different length each time: those who met would meet again.
-async fn pause() {
-    let some = getrandom::u32().unwrap_or_default() % 32;
-    sleep(Duration::from_millis(u64::from(5 + some))).await;
+fn is_throttled(why: &RefusalKind) -> bool {
+    let is_reason = matches!(why, RefusalKind::Cancelled(reasons) if reasons.iter().flatten().any(is_throttled));
+    matches!(why, RefusalKind::Throttled) || (is_reason && !is_condition(why))
 }
 
 fn unopened(error: Error) -> Unopened {

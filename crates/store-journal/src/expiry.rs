@@ -7,10 +7,10 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use serde::{Deserialize, Serialize};
-use tenure_store::LeaseId;
+use tenure_store::{LeaseId, TimeoutScale};
 use tokio::time::Instant;
 
-/// Who began to open or to end a lease does not finish it after so long, so another does.
+/// Who began to open or to end a lease does not finish it after so long, so another does. Scaled with the RPC timeout.
 const LEFT_HALF_DONE: Duration = Duration::from_secs(1);
 
 /// What a lease's row says.
@@ -56,9 +56,14 @@ pub(crate) enum Due {
 #[derive(Debug, Default)]
 pub(crate) struct Expiry {
     seen: BTreeMap<LeaseId, (Option<u64>, Instant)>,
+    scale: TimeoutScale,
 }
 
 impl Expiry {
+    pub(crate) fn new(scale: TimeoutScale) -> Expiry {
+        Expiry { seen: BTreeMap::new(), scale }
+    }
+
     /// Judges the rows that were read at `now`, given the leases that there were at a later moment, and since when they
     /// could be renewed.
     pub(crate) fn look(
@@ -83,9 +88,10 @@ impl Expiry {
             (*before, *since) = (tag, now);
         }
         let age = now - *since;
+        let is_abandoned = age >= self.scale.apply(LEFT_HALF_DONE);
         match said {
-            None => (age >= LEFT_HALF_DONE).then_some(Due::Row(lease)),
-            Some(LeaseRow { word: Some(Word::Over), .. }) => (age >= LEFT_HALF_DONE).then_some(Due::End(lease)),
+            None => is_abandoned.then_some(Due::Row(lease)),
+            Some(LeaseRow { word: Some(Word::Over), .. }) => is_abandoned.then_some(Due::End(lease)),
             Some(LeaseRow { tag, .. }) => (age >= ttl).then_some(Due::Over(lease, *tag)),
         }
     }

@@ -12,10 +12,11 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::{
     appender::{Appender, Ask, Trouble, Undone},
-    database::{Database, DatabaseHealth},
+    database::Database,
     driver::Driver,
     expiry::ServerLease,
-    observer::observe,
+    health::DatabaseHealth,
+    observer::{observe, report_progress},
     settings::Settings,
     shared::Shared,
 };
@@ -37,7 +38,7 @@ impl Journal {
     /// The database did not answer, or only a newer release can read what is there.
     pub async fn open(driver: Arc<dyn Driver>, settings: Settings) -> Result<Journal, OpenError> {
         let (asks, inbox) = mpsc::channel(WAITING);
-        let shared = Arc::new(Shared::new(Database::new(driver), settings));
+        let shared = Arc::new(Shared::new(Database::new(driver, settings.scale), settings));
         let mut appender = Appender::new(Arc::clone(&shared), inbox);
         loop {
             let before = shared.seen().replica.next();
@@ -50,6 +51,7 @@ impl Journal {
         }
         tokio::spawn(appender.run());
         tokio::spawn(observe(Arc::downgrade(&shared), asks.downgrade()));
+        tokio::spawn(report_progress(Arc::downgrade(&shared)));
         Ok(Journal { shared, asks })
     }
 
@@ -74,6 +76,12 @@ impl Journal {
     /// Whether clients are served: not while the cluster comes over a loss.
     pub fn is_open(&self) -> bool {
         self.shared.seen().open().is_ok()
+    }
+
+    /// Everything that this server held before the database lost commits. It is returned once, after the journal has
+    /// reopened. A read from a lagging replica is not a loss, and a server that knew none of the lost commits returns nothing.
+    pub fn take_lost(&self) -> Option<Snapshot> {
+        self.shared.seen().open().ok()?.lost.take()
     }
 
     /// How the database is.

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use tenure_store::{LeaseId, Renewal, Unavailable, state::Command};
+use tenure_store::{LeaseId, Renewal, TimeoutScale, Unavailable, state::Command};
 use tokio::time::Instant;
 use tracing::debug;
 
@@ -16,6 +16,7 @@ use crate::{
     entry::{decode, encode},
     expiry::{LeaseRow, ServerLease, Word},
     journal::Journal,
+    settings::REQUEST_TIMEOUT,
     shared::draw,
 };
 
@@ -50,9 +51,28 @@ fn said(row: &JournalRow) -> LeaseRow {
 ///
 /// # Errors
 /// The database did not answer in time.
-pub async fn servers(driver: Arc<dyn Driver>, patience: Duration) -> Result<BTreeSet<ServerLease>, Failed> {
-    let rows = rows(&Database::new(driver), Instant::now() + patience).await?;
-    Ok(rows.into_values().filter_map(LeaseRow::server).collect())
+pub async fn servers(driver: Arc<dyn Driver>, scale: TimeoutScale) -> Result<BTreeSet<ServerLease>, Failed> {
+    Ok(lease_tags(driver, scale).await?.into_keys().collect())
+}
+
+/// The servers that the leases' rows name, each with the tags of those rows. Every renewal gives a row a new tag, so a
+/// server is alive if it has a tag that it did not have at an earlier call.
+///
+/// # Errors
+/// The database did not answer in time.
+pub async fn lease_tags(
+    driver: Arc<dyn Driver>,
+    scale: TimeoutScale,
+) -> Result<BTreeMap<ServerLease, BTreeSet<u64>>, Failed> {
+    let rows = rows(&Database::new(driver, scale), Instant::now() + scale.apply(REQUEST_TIMEOUT)).await?;
+    let mut tags: BTreeMap<ServerLease, BTreeSet<u64>> = BTreeMap::new();
+    for row in rows.into_values() {
+        let tag = row.tag;
+        if let Some(server) = row.server() {
+            tags.entry(server).or_default().insert(tag);
+        }
+    }
+    Ok(tags)
 }
 
 impl LeaseRow {

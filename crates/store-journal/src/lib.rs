@@ -11,10 +11,16 @@
 //! 2. If the condition held, nothing is missing here: the entry is applied, and all who wait are answered, readers too.
 //! 3. If not, or if there is no answer, it reads on from its last entry. Its own tag is there: done. Another's: it applies
 //!    that one and tries the next number. Nothing: it puts the same row there again.
-//! 4. After two seconds in vain the answer is `Unavailable` if no attempt is left without an answer, else `Unknown`.
+//! 4. After [`Settings::patience`] (two seconds by default) the answer is `Unavailable` if no attempt is left without an
+//!    answer, else `Unknown`.
 //!
 //! What is too large for a row is said in several entries (`pieces`). Every 10,000 entries somebody saves a snapshot, and the log
 //! before the former one is trimmed (`snapshot`).
+//!
+//! # A database that fails
+//!
+//! Requests that keep failing are spaced out by one growing pause per server (`backoff`), and the database's own error is kept
+//! for callers, the log and the status report (`health`).
 //!
 //! # Leases
 //!
@@ -32,9 +38,11 @@ pub mod dynamodb;
 pub mod postgres;
 pub mod table;
 
+mod backoff;
 mod database;
 mod entry;
 mod expiry;
+mod health;
 mod journal;
 mod appender;
 mod leases;
@@ -47,10 +55,10 @@ mod shared;
 mod snapshot;
 
 pub use crate::{
-    database::DatabaseHealth,
     entry::Unreadable,
     expiry::ServerLease,
+    health::DatabaseHealth,
     journal::{Journal, OpenError},
-    leases::servers,
+    leases::{lease_tags, servers},
     settings::{Hooks, Recovery, Settings},
 };

@@ -23,7 +23,7 @@ const PROBE: LeaseId = LeaseId(i64::MAX as u64);
 
 /// Ends the leases that nobody renews, for as long as somebody uses the store. Every server does this.
 pub(crate) async fn observe(shared: Weak<Shared>, asks: mpsc::WeakSender<Ask>) {
-    let mut expiry = Expiry::default();
+    let Some(mut expiry) = shared.upgrade().map(|shared| Expiry::new(shared.settings.scale)) else { return };
     while let (Some(shared), Some(asks)) = (shared.upgrade(), asks.upgrade()) {
         let journal = Journal { shared, asks };
         let patience = journal.shared.settings.patience * 2;
@@ -31,9 +31,19 @@ pub(crate) async fn observe(shared: Weak<Shared>, asks: mpsc::WeakSender<Ask>) {
         if let Ok(Err(why)) = timeout(patience, journal.look(&mut expiry)).await {
             debug!("the leases could not be looked at: {why}");
         }
-        journal.shared.seen().hub.tick();
         let pause = journal.shared.settings.look;
         drop(journal);
+        sleep(pause).await;
+    }
+}
+
+/// Reports the latest revision to idle watches. This has its own timer: if it waited for a slow database, readers would
+/// take their watches for stalled.
+pub(crate) async fn report_progress(shared: Weak<Shared>) {
+    while let Some(shared) = shared.upgrade() {
+        shared.seen().hub.tick();
+        let pause = shared.settings.look;
+        drop(shared);
         sleep(pause).await;
     }
 }

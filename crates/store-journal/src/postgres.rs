@@ -6,6 +6,7 @@ mod connection;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use tenure_store::TimeoutScale;
 use tokio::time::timeout;
 use tokio_postgres::{
     error::SqlState,
@@ -22,7 +23,7 @@ pub const TABLE: &str = "tenure_journal";
 /// A page has at most so many rows and, about, bytes.
 const PAGE_ROWS: i64 = 512;
 const PAGE_BYTES: i64 = 512 * 1024;
-/// Looking for the table, or making it, may take so long.
+/// Looking for the table, or making it, may take so long. Scaled with the RPC timeout.
 const OPENING: Duration = Duration::from_secs(5);
 /// True, and makes a write count when it is durable, whatever this user's default is; stronger defaults stay.
 const DURABLE: &str = "CASE WHEN current_setting('synchronous_commit') IN ('off', 'local', 'remote_write') \
@@ -108,16 +109,17 @@ impl Postgres {
     ///
     /// # Errors
     /// Nobody can log in, or the table is not there and may not be made; with the remedy.
-    pub async fn open(login: Login, table: &str) -> Result<Postgres, Unopened> {
+    pub async fn open(login: Login, table: &str, scale: TimeoutScale) -> Result<Postgres, Unopened> {
         let postgres = Postgres {
             login,
             statements: Statements::new(table),
-            log: Reconnecting::default(),
-            rest: Reconnecting::default(),
+            log: Reconnecting::new(scale.rpc_timeout()),
+            rest: Reconnecting::new(scale.rpc_timeout()),
         };
-        match timeout(OPENING, postgres.find(table)).await {
+        let opening = scale.apply(OPENING);
+        match timeout(opening, postgres.find(table)).await {
             Ok(found) => found.map(|()| postgres),
-            Err(_) => Err(Unopened::Away(format!("the database did not answer within {OPENING:?}"))),
+            Err(_) => Err(Unopened::Away(format!("the database did not answer within {opening:?}"))),
         }
     }
 

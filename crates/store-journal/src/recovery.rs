@@ -58,7 +58,7 @@ impl Appender {
             // Somebody is at it.
             *pause = Pause { since: Instant::now(), last };
         }
-        if pause.since.elapsed() < silence || self.looked.elapsed() > UNSEEN {
+        if pause.since.elapsed() < silence || self.looked.elapsed() > self.max_unseen() {
             return Ok(());
         }
         match self.restore(clock).await {
@@ -68,6 +68,11 @@ impl Appender {
             Err(Trouble::Unreadable(unreadable)) => return Err(unreadable),
         }
         Ok(())
+    }
+
+    /// [`UNSEEN`], scaled with the RPC timeout: otherwise a recovery could never finish on a slow database.
+    pub(crate) fn max_unseen(&self) -> Duration {
+        self.shared.settings.scale.apply(UNSEEN)
     }
 
     /// Whether this server has brought it to an end, and no other got in between.
@@ -96,7 +101,9 @@ impl Appender {
         let until = self.until();
         let (began, at) = (Instant::now(), self.shared.seen().replica.next());
         match self.place(Draft::of(entry), until).await {
-            Ok(Placed::Here(_)) => Ok(self.shared.seen().replica.next() == at + 1 && began.elapsed() <= UNSEEN),
+            Ok(Placed::Here(_)) => {
+                Ok(self.shared.seen().replica.next() == at + 1 && began.elapsed() <= self.max_unseen())
+            }
             Ok(Placed::Taken(_)) => Ok(false),
             Err(undone) => Err(undone.why),
         }

@@ -2,12 +2,14 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-use tenure_store::{PROGRESS_INTERVAL, Snapshot, Txn};
+use tenure_store::{PROGRESS_INTERVAL, Snapshot, TimeoutScale, Txn};
 
 use crate::entry::Unreadable;
 
-/// The part of [`PROGRESS_INTERVAL`] that is left for the poll itself.
-const POLL_ALLOWANCE: Duration = Duration::from_millis(50);
+/// The part of [`PROGRESS_INTERVAL`] that is left for a timer that fires late.
+const TIMER_ALLOWANCE: Duration = Duration::from_millis(50);
+/// The default of [`Settings::patience`].
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How a server treats the journal.
 #[derive(Clone, Debug)]
@@ -18,8 +20,10 @@ pub struct Settings {
     pub addr: String,
     /// So long a call is offered to a database that does not answer.
     pub patience: Duration,
-    /// The pause between two polls for other servers' writes and for expired leases. Each poll also reports the latest
-    /// revision to idle watches. Default 200 ms.
+    /// Lengthens the intervals that assume a fast database. Set it with [`Settings::scaled`].
+    pub scale: TimeoutScale,
+    /// The pause between two polls for other servers' writes and for expired leases. Idle watches receive the latest
+    /// revision at the same interval. Default 200 ms.
     pub look: Duration,
     /// A snapshot is taken every so many entries.
     pub snapshot_every: u64,
@@ -56,12 +60,18 @@ impl Settings {
         Settings {
             name: name.into(),
             addr: addr.into(),
-            patience: Duration::from_secs(2),
-            look: PROGRESS_INTERVAL - POLL_ALLOWANCE,
+            patience: REQUEST_TIMEOUT,
+            scale: TimeoutScale::default(),
+            look: PROGRESS_INTERVAL - TIMER_ALLOWANCE,
             snapshot_every: 10_000,
             recovery,
             hooks: Hooks::default(),
         }
+    }
+
+    /// These settings with all timeouts following `scale`.
+    pub fn scaled(self, scale: TimeoutScale) -> Settings {
+        Settings { patience: scale.apply(REQUEST_TIMEOUT), scale, ..self }
     }
 }
 

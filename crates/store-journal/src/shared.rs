@@ -2,7 +2,7 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use tenure_store::{Unavailable, feed::WatchHub, state::Reply};
+use tenure_store::{Snapshot, Unavailable, feed::WatchHub, prefixes::Prefixes, state::Reply};
 use tokio::sync::{Notify, watch};
 use tracing::warn;
 
@@ -30,6 +30,10 @@ pub(crate) struct AppliedState {
     pub(crate) hub: WatchHub,
     /// Until it turns up again or is made good, nobody is served.
     pub(crate) missing: Option<Missing>,
+    /// The state as of `missing`, until it is known whether that was a loss or a lagging read.
+    before_missing: Option<Snapshot>,
+    /// The state before a confirmed loss, until the application takes it.
+    pub(crate) lost: Option<Snapshot>,
     /// The replica's, for those who wait for another one.
     pub(crate) cluster: watch::Sender<u128>,
 }
@@ -85,6 +89,7 @@ impl AppliedState {
             self.hub.cut();
         }
         self.tell_cluster();
+        self.confirm_loss();
         replies
     }
 
@@ -94,6 +99,16 @@ impl AppliedState {
         self.replica = replica;
         self.missing = self.missing.filter(|missing| !self.replica.has(missing.last));
         self.tell_cluster();
+        self.confirm_loss();
+    }
+
+    /// A loss is confirmed when the history moves beyond the missing entry without containing it.
+    fn confirm_loss(&mut self) {
+        if self.unsettled().is_none() {
+            let confirmed = self.before_missing.take().filter(|_| self.missing.is_some());
+            // If a second loss follows before the first is taken, the earlier state is the more complete one.
+            self.lost = self.lost.take().or(confirmed);
+        }
     }
 
     /// Where nothing is left of one, there is none until it is founded anew.
@@ -112,6 +127,9 @@ impl AppliedState {
         let known = Missing { last, clock: self.replica.state.least_clock(), cluster: self.replica.cluster };
         let most = |missing: &Missing| (missing.clock, missing.last.at);
         self.missing = self.missing.into_iter().chain([known]).max_by_key(most);
+        if self.missing == Some(known) {
+            self.before_missing = Some(self.replica.state.read(&Prefixes::all()));
+        }
         self.replace(left);
     }
 }

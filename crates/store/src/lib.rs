@@ -81,11 +81,13 @@ pub mod state;
 mod change;
 mod entry;
 mod lease;
+mod timeout;
 mod txn;
 
 pub use change::Change;
 pub use entry::{Entry, Key, Revision, Snapshot, Value};
 pub use lease::{LeaseId, Renewal};
+pub use timeout::TimeoutScale;
 pub use txn::{Committed, Guard, KEY_MAX, Op, TXN_BYTES_MAX, TXN_GUARDS_MAX, TXN_OPS_MAX, Txn, Unavailable, VALUE_MAX};
 
 /// The longest interval at which an engine reports the latest revision to an idle watch. Each engine sets its timer from
@@ -121,6 +123,12 @@ pub trait Store: Send + Sync + 'static {
     /// Ends a lease now, and with it its keys, in one commit. A lease that is gone is no error;
     /// the answer is then the revision there is.
     fn revoke(&self, lease: LeaseId) -> BoxFuture<'_, Committed>;
+
+    /// How long to wait for a request that gets `default` with default settings. Engines keep this implementation; a node
+    /// overrides it to follow its settings (see [`TimeoutScale`]).
+    fn scale_timeout(&self, default: Duration) -> Duration {
+        default
+    }
 }
 
 /// A running watch. Dropping it ends it.

@@ -1,7 +1,7 @@
 //! The one database: its table, what is on the way to it and back, and the copies to which it may go back.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
@@ -18,6 +18,11 @@ use tokio::sync::oneshot;
 
 /// A machine, for the database.
 pub(crate) type Place = usize;
+
+/// A server that backs off has at most this many writes rejected within the window. It leaves room for the first quick
+/// retries of all its callers, and for a restart.
+const MAX_REJECTED_WRITES: usize = 50;
+const REJECTION_WINDOW_MS: u64 = 2_000;
 
 /// What can be asked of a table.
 #[derive(Clone, Debug)]
@@ -101,6 +106,8 @@ struct Inside {
     away_until: Time,
     read_only_until: Time,
     cut_until: BTreeMap<Place, Time>,
+    /// When each server's recent writes were rejected.
+    rejected: BTreeMap<Place, VecDeque<Time>>,
 }
 
 impl Database {
@@ -123,6 +130,7 @@ impl Database {
             away_until: Time::default(),
             read_only_until: Time::default(),
             cut_until: BTreeMap::new(),
+            rejected: BTreeMap::new(),
         })))
     }
 
@@ -293,10 +301,25 @@ impl Inside {
         }
     }
 
+    /// The invariant `backoff`: a server whose writes are rejected does not keep retrying them at full speed.
+    fn check_backoff(&mut self, from: Place) {
+        let now = self.now();
+        let rejected = self.rejected.entry(from).or_default();
+        rejected.retain(|at| now < at.plus_ms(REJECTION_WINDOW_MS));
+        rejected.push_back(now);
+        if rejected.len() > MAX_REJECTED_WRITES {
+            let count = std::mem::take(rejected).len();
+            let what =
+                format!("machine {from} had {count} writes rejected in the {REJECTION_WINDOW_MS} ms before {now}");
+            self.recorder.find("backoff", what);
+        }
+    }
+
     fn happen(&mut self, from: Place, verb: Verb, caller: Option<Caller>) {
         if self.now() < self.read_only_until && !matches!(verb, Verb::Read(..)) {
             let refused = Err(Failed::NotSent("cannot write in a read-only transaction".to_owned()));
             if let Some(caller) = caller {
+                self.check_backoff(from);
                 self.post((0, self.way.delay_ms), Parcel::Answer(caller, refused));
             }
             return;

@@ -5,13 +5,30 @@ use serde_json::{Value, json};
 /// The table's usual name.
 pub const TABLE: &str = "tenure";
 
+/// The partitions of AWS by the prefix of a region's name. All other regions are in the partition `aws`.
+const PARTITIONS: [(&str, &str); 7] = [
+    ("cn-", "aws-cn"),
+    ("us-gov-", "aws-us-gov"),
+    ("eusc-", "aws-eusc"),
+    ("us-iso-", "aws-iso"),
+    ("us-isob-", "aws-iso-b"),
+    ("eu-isoe-", "aws-iso-e"),
+    ("us-isof-", "aws-iso-f"),
+];
+
+fn partition(region: &str) -> &'static str {
+    PARTITIONS.iter().find(|(prefix, _)| region.starts_with(prefix)).map_or("aws", |(_, partition)| partition)
+}
+
 /// How to make the table by hand, in that region or in the usual one of the user, and the rights that servers need
 /// then.
 pub fn schema(table: &str, region: Option<&str>) -> String {
+    let partition = partition(region.unwrap_or_default());
     let region = region.map_or(String::new(), |region| format!(" --region {region}"));
     format!(
         r#"# The table:
 aws dynamodb create-table{region} --table-name {table} --billing-mode PAY_PER_REQUEST \
+  --deletion-protection-enabled \
   --attribute-definitions AttributeName=p,AttributeType=N AttributeName=n,AttributeType=N \
   --key-schema AttributeName=p,KeyType=HASH AttributeName=n,KeyType=RANGE
 
@@ -29,7 +46,7 @@ aws dynamodb create-table{region} --table-name {table} --billing-mode PAY_PER_RE
         "dynamodb:BatchWriteItem",
         "dynamodb:ConditionCheckItem"
       ],
-      "Resource": "arn:aws:dynamodb:*:*:table/{table}"
+      "Resource": "arn:{partition}:dynamodb:*:*:table/{table}"
     }}
   ]
 }}
@@ -42,6 +59,7 @@ pub(super) fn definition(table: &str) -> Value {
     json!({
         "TableName": table,
         "BillingMode": "PAY_PER_REQUEST",
+        "DeletionProtectionEnabled": true,
         "AttributeDefinitions": [
             { "AttributeName": "p", "AttributeType": "N" },
             { "AttributeName": "n", "AttributeType": "N" },

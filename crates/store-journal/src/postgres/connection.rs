@@ -19,10 +19,8 @@ use tokio_postgres::{
     error::{Severity, SqlState},
 };
 
-use crate::{driver::Failed, shared::draw};
+use crate::{backoff::jittered_pause, driver::Failed};
 
-/// How long the database may answer nothing while somebody waits.
-const ANSWER: Duration = Duration::from_millis(800);
 /// The pause after a login in vain; each one after it is twice as long.
 const PAUSE: Duration = Duration::from_millis(125);
 /// At most so long, where the database refuses, ...
@@ -44,11 +42,12 @@ pub type Login = Arc<dyn Fn() -> BoxFuture<'static, Result<LoggedIn, String>> + 
 type Opening = Shared<BoxFuture<'static, Result<Arc<Open>, String>>>;
 
 /// See above.
-#[derive(Default)]
 pub(super) struct Reconnecting(Mutex<Logins>);
 
 #[derive(Default)]
 struct Logins {
+    /// How long the database may send nothing while a request is waiting.
+    response_timeout: Duration,
     last: Option<Opening>,
     /// How many in a row came to nothing.
     in_vain: u32,
@@ -59,6 +58,7 @@ struct Logins {
 pub(super) struct Open {
     client: Client,
     bytes: AbortHandle,
+    response_timeout: Duration,
     progress: Mutex<Progress>,
 }
 
@@ -73,6 +73,10 @@ struct Progress {
 }
 
 impl Reconnecting {
+    pub(super) fn new(response_timeout: Duration) -> Reconnecting {
+        Reconnecting(Mutex::new(Logins { response_timeout, ..Logins::default() }))
+    }
+
     /// A connection that answers, as far as is known.
     pub(super) async fn session(&self, login: &Login) -> Result<Arc<Open>, String> {
         let opening = self.0.lock().unwrap_or_else(PoisonError::into_inner).opening(login)?;
@@ -85,7 +89,7 @@ impl Logins {
         let (why, most) = match self.last.as_ref().map(|last| (last, last.peek())) {
             Some((last, None)) => return Ok(last.clone()),
             Some((last, Some(Ok(open)))) if open.is_good() => return Ok(last.clone()),
-            Some((_, Some(Ok(open)))) if !open.progress().answered => (silent(), SILENT),
+            Some((_, Some(Ok(open)))) if !open.progress().answered => (open.timed_out(), SILENT),
             Some((_, Some(Err(why)))) => (why.clone(), REFUSED),
             Some((_, Some(Ok(_)))) | None => {
                 self.in_vain = 0;
@@ -94,19 +98,18 @@ impl Logins {
         };
         let now = Instant::now();
         let next = *self.next.get_or_insert_with(|| {
-            let pause = (PAUSE * 2u32.saturating_pow(self.in_vain)).min(most);
+            let pause = jittered_pause(PAUSE, most, self.in_vain);
             self.in_vain += 1;
-            // Of different length each time: others have lost theirs at the same moment.
-            now + pause * (500 + (draw() % 500) as u32) / 1_000
+            now + pause
         });
         if now < next {
             return Err(why);
         }
         self.next = None;
-        let login = login();
+        let (login, response_timeout) = (login(), self.response_timeout);
         let opening = async move {
-            let open = Open::new(login.await?);
-            drop(timeout(ANSWER, open.run(CHECK)).await);
+            let open = Open::new(login.await?, response_timeout);
+            drop(timeout(response_timeout, open.run(CHECK)).await);
             Ok(open)
         };
         let opening = opening.boxed().shared();
@@ -116,9 +119,9 @@ impl Logins {
 }
 
 impl Open {
-    fn new((client, bytes): LoggedIn) -> Arc<Open> {
+    fn new((client, bytes): LoggedIn, response_timeout: Duration) -> Arc<Open> {
         let progress = Mutex::new(Progress { answered: false, owed: false, since: Instant::now() });
-        Arc::new(Open { client, bytes, progress })
+        Arc::new(Open { client, bytes, response_timeout, progress })
     }
 
     fn progress(&self) -> MutexGuard<'_, Progress> {
@@ -127,7 +130,7 @@ impl Open {
 
     fn is_good(&self) -> bool {
         let progress = self.progress();
-        let is_overdue = progress.owed && progress.since.elapsed() >= ANSWER;
+        let is_overdue = progress.owed && progress.since.elapsed() >= self.response_timeout;
         !self.client.is_closed() && !is_overdue
     }
 
@@ -150,17 +153,21 @@ impl Open {
         }
         let mut call = pin!(ask(&self.client));
         loop {
-            let overdue = self.progress().since + ANSWER;
+            let overdue = self.progress().since + self.response_timeout;
             if let Ok(answer) = timeout_at(overdue, &mut call).await {
                 *self.progress() = Progress { answered: true, owed: false, since: Instant::now() };
                 return answer.map_err(|error| self.failed(&error));
             }
             // Others may have had their answers meanwhile.
-            if self.progress().since + ANSWER <= Instant::now() {
+            if self.progress().since + self.response_timeout <= Instant::now() {
                 self.bytes.abort();
-                return Err(Failed::NoAnswer(silent()));
+                return Err(Failed::NoAnswer(self.timed_out()));
             }
         }
+    }
+
+    fn timed_out(&self) -> String {
+        format!("the database did not answer within {:?}", self.response_timeout)
     }
 
     /// A statement that the server refuses did nothing. Any other end leaves a doubt.
@@ -178,10 +185,6 @@ impl Drop for Open {
     fn drop(&mut self) {
         self.bytes.abort();
     }
-}
-
-fn silent() -> String {
-    format!("the database did not answer within {ANSWER:?}")
 }
 
 /// The error, for people.
@@ -202,7 +205,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_database_that_refuses_logins_is_not_overrun_by_them() {
-        let (logins, line) = (Arc::new(AtomicU32::new(0)), Reconnecting::default());
+        let (logins, line) = (Arc::new(AtomicU32::new(0)), Reconnecting::new(Duration::from_millis(800)));
         let counted = Arc::clone(&logins);
         let login: Login = Arc::new(move || {
             counted.fetch_add(1, Ordering::Relaxed);

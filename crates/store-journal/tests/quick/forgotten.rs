@@ -55,6 +55,21 @@ async fn nobody_is_served_until_nobody_counts_on_what_is_forgotten() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn the_state_before_a_loss_is_returned_once_after_the_journal_reopens() {
+    let table = SharedTable::default();
+    let one = open(Arc::new(table.clone()), "one").await;
+    put(&one, "kept", b"1").await;
+    put(&one, "lost", b"1").await;
+    *table.rows() = MemoryTable::default();
+    assert!(one.read(vec![]).await.is_err());
+    assert_eq!(one.take_lost(), None, "the journal has not reopened yet");
+    silence_of(&one).await;
+    let lost = one.take_lost().expect("the state before the loss");
+    assert_eq!(lost.entries.iter().map(|entry| entry.key.to_string()).collect::<Vec<_>>(), ["kept", "lost"]);
+    assert_eq!(one.take_lost(), None);
+}
+
 /// How long it takes from now until the server answers.
 async fn silence_of(server: &Journal) -> Duration {
     let start = Instant::now();

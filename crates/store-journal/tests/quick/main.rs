@@ -6,5 +6,6 @@ mod support;
 mod asleep;
 mod contract;
 mod doubt;
+mod failing;
 mod forgotten;
 mod formats;

@@ -3,6 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use futures_util::FutureExt as _;
+use tenure_store::TimeoutScale;
 use tenure_store_journal::{
     driver::Unopened,
     postgres::{Login, Postgres, TABLE},
@@ -43,7 +44,7 @@ pub(crate) fn login(urls: &[String]) -> Login {
 pub(crate) async fn connect(url: &str) -> Postgres {
     let mut opened = Err(Unopened::Away("never asked".to_owned()));
     for _ in 0..40 {
-        opened = Postgres::open(login(&[url.to_owned()]), TABLE).await;
+        opened = Postgres::open(login(&[url.to_owned()]), TABLE, TimeoutScale::default()).await;
         if !matches!(opened, Err(Unopened::Away(_))) {
             break;
         }

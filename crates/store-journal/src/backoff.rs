@@ -1,0 +1,100 @@
+//! Exponential backoff with jitter for requests to the database.
+
+use std::{
+    collections::BTreeMap,
+    pin::pin,
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use tokio::{
+    sync::Notify,
+    time::{Instant, timeout_at},
+};
+
+use crate::{health::RequestKind, shared::draw};
+
+/// Requests of one kind are spaced out after this many consecutive failures.
+const FAILURES_BEFORE_BACKOFF: u32 = 3;
+const FIRST_PAUSE: Duration = Duration::from_millis(40);
+/// Short enough for a session to survive a brief outage.
+const MAX_PAUSE: Duration = Duration::from_millis(500);
+
+/// `first`, doubled for each earlier retry up to `max`, and then reduced at random by up to half so that servers do not
+/// retry in step.
+pub(crate) fn jittered_pause(first: Duration, max: Duration, retries: u32) -> Duration {
+    let pause = first.saturating_mul(2u32.saturating_pow(retries)).min(max);
+    pause * (500 + (draw() % 500) as u32) / 1_000
+}
+
+/// One growing pause, shared by all of a server's failing requests, so that their rate does not depend on the number of
+/// callers. Failures are counted by kind: a database that rejects only writes is still read at full speed.
+#[derive(Default)]
+pub(crate) struct Backoff {
+    state: Mutex<State>,
+    /// Waiting requests take turns in order of arrival.
+    queue: tokio::sync::Mutex<()>,
+    recovered: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    failures: BTreeMap<RequestKind, u32>,
+    /// The earliest time for the next request of a failing kind.
+    next: Option<Instant>,
+}
+
+impl State {
+    /// How many pauses requests of this kind have had, if they are being spaced out.
+    fn retries(&self, kind: RequestKind) -> Option<u32> {
+        self.failures.get(&kind)?.checked_sub(FAILURES_BEFORE_BACKOFF)
+    }
+
+    /// Admits a request now, or returns the time to wait for.
+    fn admit(&mut self, kind: RequestKind, now: Instant) -> Result<(), Instant> {
+        let Some(retries) = self.retries(kind) else { return Ok(()) };
+        if let Some(next) = self.next.filter(|next| now < *next) {
+            return Err(next);
+        }
+        self.next = Some(now + jittered_pause(FIRST_PAUSE, MAX_PAUSE, retries));
+        Ok(())
+    }
+}
+
+impl Backoff {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits until a request may be sent. Returns false if its turn does not come before the deadline.
+    pub(crate) async fn wait(&self, kind: RequestKind, deadline: Instant) -> bool {
+        if self.state().retries(kind).is_none() {
+            return true;
+        }
+        let turn = async {
+            let _first_in_line = self.queue.lock().await;
+            loop {
+                let recovered = pin!(self.recovered.notified());
+                let Err(next) = self.state().admit(kind, Instant::now()) else { return };
+                drop(timeout_at(next, recovered).await);
+            }
+        };
+        Instant::now() < deadline && timeout_at(deadline, turn).await.is_ok()
+    }
+
+    pub(crate) fn failed(&self, kind: RequestKind) {
+        let state = &mut *self.state();
+        let failures = state.failures.entry(kind).or_default();
+        *failures = failures.saturating_add(1);
+    }
+
+    /// When a kind that was spaced out succeeds, the outage is probably over, so all other kinds are retried at once.
+    pub(crate) fn succeeded(&self, kind: RequestKind) {
+        let state = &mut *self.state();
+        if state.retries(kind).is_some() {
+            *state = State::default();
+            self.recovered.notify_waiters();
+        }
+        state.failures.remove(&kind);
+    }
+}

@@ -1,0 +1,220 @@
+//! The health of the database as one server sees it: which requests fail, why, and since when leases could be renewed.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use tenure_store::TimeoutScale;
+use tokio::time::Instant;
+use tracing::{info, warn};
+
+use crate::driver::{Failed, Space};
+
+/// Requests of one kind must fail for this long before the failure is reported.
+const REPORT_AFTER: Duration = Duration::from_secs(2);
+/// The minimum interval between two log lines about errors that keep changing.
+const LOG_INTERVAL: Duration = Duration::from_secs(5);
+
+// The following three are defaults, and are scaled with the RPC timeout.
+
+/// Renewals that are no further apart show that leases could be renewed all the time. A server renews its own once a second.
+const MAX_RENEWAL_GAP: Duration = Duration::from_millis(1_500);
+/// After this long without a renewal, the server tests whether one would succeed.
+const PROBE_AFTER: Duration = Duration::from_millis(1_100);
+/// A failure that has not recurred for this long is no longer reported.
+const FORGET_AFTER: Duration = Duration::from_secs(4);
+
+/// The health of the database, as far as a server knows.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct DatabaseHealth {
+    /// How long the last response took, or the last attempt of a request that is failing, if that is longer.
+    pub took: Duration,
+    /// True if reads or writes have been failing for more than two seconds.
+    pub silent: bool,
+    /// The database's last error, while `silent` is true. A timeout does not replace an earlier error that names a cause.
+    pub error: Option<String>,
+}
+
+/// A database may serve reads while it rejects writes.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Verb {
+    Read,
+    Write,
+}
+
+/// Requests of one kind tend to fail together.
+pub(crate) type RequestKind = (Space, Verb);
+
+const RENEWAL: RequestKind = (Space::Lease, Verb::Write);
+
+/// Consecutive failures of one kind of request.
+#[derive(Debug)]
+struct Streak {
+    since: Instant,
+    last: Instant,
+    /// The duration of the last attempt.
+    took: Duration,
+    attempts: u32,
+    error: Failed,
+}
+
+impl Streak {
+    /// One attempt is never enough, however long its timeout is.
+    fn is_long(&self) -> bool {
+        self.attempts > 1 && self.last - self.since > REPORT_AFTER
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Health {
+    scale: TimeoutScale,
+    took: Duration,
+    failing: BTreeMap<RequestKind, Streak>,
+    /// The first and the last of the renewals that show that leases could be renewed in between.
+    renewable: Option<(Instant, Instant)>,
+    /// The error that was last logged and when, until the recovery is logged.
+    logged: Option<(String, Instant)>,
+}
+
+impl Health {
+    pub(crate) fn new(scale: TimeoutScale) -> Health {
+        Health { scale, ..Health::default() }
+    }
+
+    pub(crate) fn answered(&mut self, kind: RequestKind, took: Duration, now: Instant) {
+        self.took = took;
+        if self.failing.remove(&kind).is_some_and(|streak| streak.is_long()) {
+            // An outage has ended. Rare requests, such as commits, may not be retried for a long time, and their errors
+            // are out of date.
+            self.failing.clear();
+        }
+        if kind == RENEWAL {
+            self.renewable = Some((self.renewable_since(now), now));
+        }
+    }
+
+    pub(crate) fn failed(&mut self, kind: RequestKind, error: &Failed, begun: Instant, now: Instant) {
+        let took = now - begun;
+        let first = || Streak { since: begun, last: now, took, attempts: 0, error: error.clone() };
+        let streak = self.failing.entry(kind).or_insert_with(first);
+        (streak.last, streak.took, streak.attempts) = (now, took, streak.attempts.saturating_add(1));
+        if !error.is_timeout() {
+            streak.error = error.clone();
+        }
+    }
+
+    /// Why requests of this kind fail, if the last one did.
+    pub(crate) fn error(&self, kind: RequestKind) -> Option<&Failed> {
+        self.failing.get(&kind).map(|streak| &streak.error)
+    }
+
+    pub(crate) fn renewable_since(&self, now: Instant) -> Instant {
+        let max_gap = self.scale.apply(MAX_RENEWAL_GAP);
+        self.renewable.filter(|(_, last)| now - *last <= max_gap).map_or(now, |(first, _)| first)
+    }
+
+    pub(crate) fn is_unsure(&self, now: Instant) -> bool {
+        self.renewable.is_none_or(|(_, last)| now - last >= self.scale.apply(PROBE_AFTER))
+    }
+
+    pub(crate) fn report(&self, now: Instant) -> DatabaseHealth {
+        let recent = || self.failing.values().filter(|streak| now - streak.last < self.scale.apply(FORGET_AFTER));
+        let silent = recent().any(Streak::is_long);
+        let cause = recent().min_by_key(|streak| (streak.error.is_timeout(), !streak.is_long())).filter(|_| silent);
+        DatabaseHealth {
+            took: recent().map(|streak| streak.took).fold(self.took, Duration::max),
+            silent,
+            error: cause.map(|streak| streak.error.to_string()),
+        }
+    }
+
+    /// Logs the start and the end of an outage, and a change of its cause.
+    pub(crate) fn log(&mut self, now: Instant) {
+        match (self.report(now).error, &self.logged) {
+            (Some(error), Some((logged, at))) if error == *logged || now - *at < LOG_INTERVAL => (),
+            (Some(error), _) => {
+                warn!(
+                    "requests to the store's database fail: {error}; retrying, and the cluster cannot be changed meanwhile"
+                );
+                self.logged = Some((error, now));
+            }
+            (None, Some(_)) => {
+                info!("requests to the store's database no longer fail");
+                self.logged = None;
+            }
+            (None, None) => (),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn ms(ms: u64) -> Duration {
+        Duration::from_millis(ms)
+    }
+
+    fn denied() -> Failed {
+        Failed::NotSent("permission denied".to_owned())
+    }
+
+    /// How a database is that answers looks five times a second, and renewals once a second, if at all.
+    fn after(seconds: u64, is_writing: impl Fn(u64) -> bool) -> (Instant, Health) {
+        let (begin, mut health) = (Instant::now(), Health::default());
+        for look in 0..=seconds * 5 {
+            let now = begin + ms(look * 200);
+            health.answered((Space::Lease, Verb::Read), ms(1), now);
+            match is_writing(look / 5) {
+                _ if look % 5 > 0 => (),
+                true => health.answered(RENEWAL, ms(1), now),
+                false => health.failed(RENEWAL, &denied(), now, now),
+            }
+        }
+        (begin, health)
+    }
+
+    #[test]
+    fn a_database_that_only_reads_renews_nothing_and_its_silence_is_told() {
+        let (begin, health) = after(10, |second| second < 3);
+        let now = begin + ms(10_000);
+        assert_eq!(health.renewable_since(now), now);
+        assert!(health.report(now).silent);
+        let (begin, health) = after(10, |second| !(3..6).contains(&second));
+        let now = begin + ms(10_000);
+        assert_eq!(health.renewable_since(now), begin + ms(6_000), "from the first renewal after it");
+        assert!(!health.report(now).silent);
+    }
+
+    #[test]
+    fn who_has_not_tried_or_stood_still_does_not_know_whether_anybody_could_renew() {
+        let (begin, health) = after(3, |_| true);
+        assert_eq!(health.renewable_since(begin + ms(4_500)), begin);
+        let later = begin + ms(4_501);
+        assert_eq!(health.renewable_since(later), later);
+        assert_eq!(Health::default().renewable_since(later), later);
+    }
+
+    #[test]
+    fn a_timeout_does_not_replace_the_cause_but_another_error_does() {
+        let (begin, mut health) = (Instant::now(), Health::default());
+        let mut error_after = |second: u64, failed: Failed| {
+            let now = begin + ms(second * 1_000);
+            health.failed(RENEWAL, &failed, now, now);
+            health.report(now).error
+        };
+        let timeout = || Failed::NoAnswer("the database does not answer".to_owned());
+        assert_eq!(error_after(0, timeout()), None, "a single failure is not reported");
+        assert_eq!(error_after(3, denied()).as_deref(), Some("permission denied"));
+        assert_eq!(error_after(4, timeout()).as_deref(), Some("permission denied"));
+        assert_eq!(error_after(5, Failed::NoAnswer("status 500".to_owned())).as_deref(), Some("status 500"));
+        health.answered(RENEWAL, ms(1), begin + ms(6_000));
+        assert_eq!(health.report(begin + ms(6_000)).error, None);
+    }
+
+    #[test]
+    fn fast_reads_do_not_hide_writes_that_time_out() {
+        let (begin, mut health) = (Instant::now(), Health::default());
+        health.failed(RENEWAL, &Failed::NoAnswer("timed out".to_owned()), begin, begin + ms(800));
+        health.answered((Space::Lease, Verb::Read), ms(1), begin + ms(900));
+        assert_eq!(health.report(begin + ms(900)).took, ms(800));
+    }
+}
