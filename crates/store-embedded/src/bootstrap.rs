@@ -151,7 +151,7 @@ async fn new_identity(config: &EngineConfig, addr: &str, listener: &mut dyn List
         return founder();
     }
     let met = match config.expect {
-        Some(expect) => match discovery::begin(config, home, listener, expect).await {
+        Some(expect) => match discovery::begin(config, (home, addr), listener, expect).await {
             Begin::Found => return founder(),
             Begin::Join(server) => Some(server),
         },
@@ -172,6 +172,7 @@ async fn join(config: &EngineConfig, others: &[&String], addr: &str) -> Result<(
     let lines = lines(config, SharedClusterId::default());
     let mut heard: BTreeMap<String, String> = BTreeMap::new();
     let mut told = Instant::now();
+    let mut reported = String::new();
     while Instant::now() < until {
         for other in others {
             for server in behind(config, other).await {
@@ -182,6 +183,12 @@ async fn join(config: &EngineConfig, others: &[&String], addr: &str) -> Result<(
                 }
             }
         }
+        let reason = format!(
+            "waiting to join the cluster ({}). Check that --join names the peer address of a running server, and that \
+             this server has the same secret",
+            in_words(&heard)
+        );
+        config.waiting.report(&reason, &mut reported);
         if told.elapsed() >= TOLD_EVERY {
             told = Instant::now();
             let left = until.saturating_duration_since(told).as_secs();

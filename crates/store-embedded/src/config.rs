@@ -13,6 +13,7 @@ use crate::{
     recovery::ForcedRecovery,
     timing::RaftTiming,
     transport::{TcpTransport, Transport},
+    waiting::WaitHook,
 };
 
 /// How a server is started.
@@ -32,6 +33,11 @@ pub struct EngineConfig {
     /// With so many fresh servers in sight of each other, this one among them, one of them founds the cluster. All are
     /// told the same, and `join` names them all.
     pub expect: Option<usize>,
+    /// How long an address behind `join` must be silent before a cluster is bootstrapped without it. Default 10
+    /// minutes. An address that rejects this server blocks the bootstrap regardless.
+    pub bootstrap_timeout: Duration,
+    /// Receives the reason while the start waits to bootstrap or join a cluster.
+    pub waiting: WaitHook,
     /// Found a new cluster from what is in the directory, because a majority of the old one is lost for good.
     pub recovery: Option<ForcedRecovery>,
     /// Every duration.
@@ -64,6 +70,8 @@ impl EngineConfig {
             advertise: None,
             join: Vec::new(),
             expect: None,
+            bootstrap_timeout: Duration::from_secs(600),
+            waiting: WaitHook::default(),
             recovery: None,
             timing: RaftTiming::default(),
             transport: Arc::new(TcpTransport),

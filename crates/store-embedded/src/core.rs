@@ -28,6 +28,7 @@ use crate::{
     snapshot::Snapshots,
     state_machine::{Mark, Shared},
     status::EngineStatus,
+    survey::Survey,
     timing::RaftTiming,
     transport::Transport,
     wire::{Ask, Request, Response},
@@ -54,6 +55,8 @@ pub(crate) struct Core {
     pub(crate) lines: Rpcs<Ask, Response>,
     pub(crate) timing: RaftTiming,
     pub(crate) members: Members,
+    pub(crate) survey: Arc<Survey>,
+    pub(crate) started: Instant,
     /// Wakes the task that looks after the members.
     pub(crate) nudge: Notify,
     /// What the leader last said, and when.

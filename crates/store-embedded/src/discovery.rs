@@ -1,24 +1,27 @@
-//! Servers that have no cluster yet, all told the same: they ask each other, and [`crate::formation`] decides.
+//! Fresh servers with the same settings probe each other until one of them bootstraps the cluster, or one is found.
+//! [`crate::formation`] chooses the server, and [`crate::bootstrap_guard`] decides whether it may go ahead.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     convert::Infallible,
     io,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    net::SocketAddr,
     time::Duration,
 };
 
 use futures_util::future::join_all;
-use tokio::time::Instant;
-use tracing::info;
+use tokio::{sync::watch, time::Instant};
+use tracing::{info, warn};
 
 use crate::{
-    bootstrap::{TOLD_EVERY, behind, in_words},
+    bootstrap::{TOLD_EVERY, in_words},
+    bootstrap_guard::{Blockers, BootstrapGuard},
     config::EngineConfig,
     formation::{FRESH, Formation, Introduction},
     frame::{self, HELLO_MAX},
     handshake::{Handshake, Welcome},
-    transport::{LinkPurpose, Listener, Stream},
+    probe::{Greeting, Probed, greet},
+    transport::{Listener, Stream},
 };
 
 /// How often a server asks the others.
@@ -32,77 +35,150 @@ pub(crate) enum Begin {
     Join(String),
 }
 
-/// Who listens at an address.
-enum Met {
-    Newcomer(Introduction),
-    Member,
-}
-
-/// Waits until a cluster is there, or this server is to found it: when so many see each other.
-pub(crate) async fn begin(config: &EngineConfig, me: u128, listener: &mut dyn Listener, expect: usize) -> Begin {
-    let formation = Arc::new(Mutex::new(Formation::new(me, expect)));
+/// Waits until a cluster is found, or this server is to bootstrap one. `addr` is this server's advertised address.
+pub(crate) async fn begin(
+    config: &EngineConfig,
+    (me, addr): (u128, &str),
+    listener: &mut dyn Listener,
+    expect: usize,
+) -> Begin {
+    let formation = Formation::new(me, expect);
+    let card = watch::Sender::new(formation.card());
+    let join = JoinList { config, own_addr: addr, uses_ipv6: listener.addr().is_ok_and(|bound| bound.is_ipv6()) };
     tokio::select! {
-        begin = look_around(config, &formation, expect) => begin,
-        never = answer(listener, &formation) => match never {},
+        begin = look_around(join, formation, &card, expect) => begin,
+        never = answer(listener, &card) => match never {},
     }
 }
 
-fn lock(formation: &Mutex<Formation>) -> MutexGuard<'_, Formation> {
-    formation.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-async fn look_around(config: &EngineConfig, formation: &Mutex<Formation>, expect: usize) -> Begin {
-    let mut told: Option<(usize, String, Instant)> = None;
+async fn look_around(
+    join: JoinList<'_>,
+    mut formation: Formation,
+    card: &watch::Sender<Introduction>,
+    expect: usize,
+) -> Begin {
+    let config = join.config;
+    let mut guard = BootstrapGuard::new(config.bootstrap_timeout);
+    let mut reported = String::new();
+    let mut logged: Option<(usize, String, Instant)> = None;
     loop {
-        // Behind one name there may be many servers, and others every time.
-        let found = join_all(config.join.iter().map(|name| behind(config, name))).await;
-        let addrs: BTreeSet<String> = found.into_iter().flatten().collect();
-        let asked = addrs.into_iter().map(async |addr| {
-            let met = tokio::time::timeout(config.timing.connect, ask(config, &addr)).await;
-            (addr, met)
-        });
-        let (mut cards, mut silent) = (Vec::new(), BTreeMap::new());
-        for (addr, met) in join_all(asked).await {
-            match met {
-                Ok(Ok(Met::Member)) => return Begin::Join(addr),
-                Ok(Ok(Met::Newcomer(card))) => cards.push(card),
-                Ok(Err(error)) => drop(silent.insert(addr, error.to_string())),
-                Err(_) => drop(silent.insert(addr, "it does not answer".to_owned())),
-            }
+        let (cards, results) = join.probe(&mut guard).await;
+        if let Some((addr, _)) = results.iter().find(|(_, probed)| matches!(probed, Probed::Member(_))) {
+            return Begin::Join(addr.clone());
         }
         let now = Instant::now();
-        if lock(formation).hear(cards, now) {
+        let blockers = guard.blockers(results, now);
+        if formation.hear(cards, now) && blockers.is_empty() {
+            if !guard.silent().is_empty() {
+                let (silent, timeout) = (guard.silent().join(", "), config.bootstrap_timeout);
+                warn!(
+                    "bootstrapping a new cluster without {silent}: no response for {timeout:?} (--bootstrap-timeout)"
+                );
+            }
             return Begin::Found;
         }
-        let (here, why) = (lock(formation).in_sight(now), in_words(&silent));
-        // Reasons may change with every round.
-        let is_new = |(then, said, at): &(usize, String, Instant)| {
-            *then != here || *said != why && now.duration_since(*at) >= TOLD_EVERY
+        // A blocked server backs nobody, because the chosen server may not know of the blocking address.
+        let backs = formation.card().backs.filter(|_| blockers.is_empty());
+        card.send_modify(|card| card.backs = backs);
+
+        let here = formation.in_sight(now);
+        let reason = reason(here, expect, &blockers, config.bootstrap_timeout);
+        config.waiting.report(&reason, &mut reported);
+        // Errors may change with every round.
+        let is_new = |(then, text, at): &(usize, String, Instant)| {
+            *then != here || *text != reason && now.duration_since(*at) >= TOLD_EVERY
         };
-        if told.as_ref().is_none_or(is_new) {
-            let others = if why.is_empty() { String::new() } else { format!(" ({why})") };
-            info!("{here} of {expect} servers are here{others}; the cluster begins when all are");
-            told = Some((here, why, now));
+        if logged.as_ref().is_none_or(is_new) {
+            info!("{reason}");
+            logged = Some((here, reason, now));
         }
         tokio::time::sleep(EVERY).await;
     }
 }
 
-async fn ask(config: &EngineConfig, addr: &str) -> io::Result<Met> {
-    let mut stream = config.transport.connect(addr, LinkPurpose::Store).await?;
-    frame::send(&mut stream, &Handshake::of_newcomer()).await?;
-    let welcome: Welcome = frame::receive(&mut stream, HELLO_MAX).await?;
-    if welcome.cluster != Welcome::NO_CLUSTER {
-        return Ok(Met::Member);
+/// Why there is no cluster yet, and what to do about it.
+fn reason(here: usize, expect: usize, blockers: &Blockers, timeout: Duration) -> String {
+    let mut sentences = vec![format!("waiting to bootstrap a cluster: {here} of {expect} servers are here")];
+    if here < expect {
+        sentences.push("Start the others with the same --join and --bootstrap-expect".to_owned());
     }
-    frame::receive(&mut stream, HELLO_MAX).await.map(Met::Newcomer)
+    if !blockers.rejecting.is_empty() {
+        sentences.push(format!(
+            "A cluster may already exist at addresses that reject this server ({}). Give this server that cluster's \
+             secret and TLS settings, or remove the addresses from --join",
+            in_words(&blockers.rejecting)
+        ));
+    }
+    if !blockers.silent.is_empty() {
+        sentences.push(format!(
+            "A cluster may already exist at addresses that do not respond ({}). Make them reachable or remove them \
+             from --join; they are ignored after {timeout:?} of silence (--bootstrap-timeout)",
+            in_words(&blockers.silent)
+        ));
+    }
+    sentences.join(". ")
 }
 
-async fn answer(listener: &mut dyn Listener, formation: &Arc<Mutex<Formation>>) -> Infallible {
+/// The servers behind `--join`. A name may resolve to many addresses, and to different ones each time.
+struct JoinList<'a> {
+    config: &'a EngineConfig,
+    own_addr: &'a str,
+    uses_ipv6: bool,
+}
+
+impl JoinList<'_> {
+    /// One round: the introductions of the newcomers, and the result for each address or unresolved name.
+    async fn probe(&self, guard: &mut BootstrapGuard) -> (Vec<Introduction>, BTreeMap<String, Probed>) {
+        let transport = &*self.config.transport;
+        let names = self.config.join.iter().filter(|name| *name != self.own_addr);
+        let (mut cards, mut results) = (Vec::new(), BTreeMap::new());
+        let (mut required, mut optional) = (BTreeSet::new(), BTreeSet::new());
+        for (name, resolved) in join_all(names.map(async |name| (name, transport.resolve(name).await))).await {
+            let why = match resolved {
+                Ok(addrs) if !addrs.is_empty() => {
+                    let (same, other) = by_family(addrs, self.uses_ipv6);
+                    required.extend(same.into_iter().filter(|addr| addr != self.own_addr));
+                    optional.extend(other);
+                    continue;
+                }
+                Ok(_) => "the name has no address".to_owned(),
+                Err(error) => format!("cannot resolve the name: {error}"),
+            };
+            results.insert(name.clone(), Probed::Silent(why));
+        }
+        let required = guard.addresses(required, Instant::now());
+        let timeout = self.config.timing.connect;
+        let greetings = required.union(&optional).map(async |addr| (addr, greet(transport, addr, timeout).await));
+        for (addr, greeting) in join_all(greetings).await {
+            let probed = match greeting {
+                Ok(Greeting::Member { cluster, .. }) => Probed::Member(cluster),
+                Ok(Greeting::Newcomer(card)) => {
+                    cards.push(card);
+                    Probed::Newcomer
+                }
+                Err(error) => Probed::from_error(&error),
+            };
+            if required.contains(addr) || !matches!(probed, Probed::Silent(_)) {
+                results.insert(addr.clone(), probed);
+            }
+        }
+        (cards, results)
+    }
+}
+
+/// Splits the addresses of one name into those that must respond and those that need not. A name such as `localhost`
+/// has an IPv4 and an IPv6 address for each host, and servers that are started alike listen on the same family.
+fn by_family(addrs: Vec<String>, ipv6: bool) -> (Vec<String>, Vec<String>) {
+    let is_same = |addr: &String| addr.parse::<SocketAddr>().is_ok_and(|addr| addr.is_ipv6() == ipv6);
+    let (same, other): (Vec<String>, Vec<String>) = addrs.into_iter().partition(is_same);
+    if same.is_empty() { (other, same) } else { (same, other) }
+}
+
+async fn answer(listener: &mut dyn Listener, card: &watch::Sender<Introduction>) -> Infallible {
     loop {
         match listener.accept().await {
             Ok((stream, _)) => {
-                let card = lock(formation).card();
+                let card = *card.borrow();
                 tokio::spawn(tokio::time::timeout(FRESH, show(stream, card)));
             }
             // Out of file descriptors, for instance: the next attempt may do.
@@ -117,4 +193,18 @@ async fn show(mut stream: Box<dyn Stream>, card: Introduction) -> io::Result<()>
     let refused = Some("it has no cluster yet".to_owned());
     frame::send(&mut stream, &Welcome { cluster: Welcome::NO_CLUSTER, refused }).await?;
     frame::send(&mut stream, &card).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_other_address_family_is_optional_only_if_the_name_has_both() {
+        let (v4, v6) = (vec!["127.0.0.1:7071".to_owned()], vec!["[::1]:7071".to_owned()]);
+        let both = [v4.clone(), v6.clone()].concat();
+        assert_eq!(by_family(both.clone(), false), (v4.clone(), v6.clone()));
+        assert_eq!(by_family(both, true), (v6.clone(), v4));
+        assert_eq!(by_family(v6.clone(), false), (v6, Vec::new()));
+    }
 }

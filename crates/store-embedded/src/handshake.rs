@@ -4,7 +4,7 @@ use std::{
     collections::BTreeMap,
     fmt::Display,
     io,
-    sync::{Arc, Mutex, OnceLock, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
     time::Duration,
 };
 
@@ -14,6 +14,7 @@ use tracing::warn;
 
 use crate::{
     frame::{self, HELLO_MAX},
+    probe::{describe, is_rejection},
     transport::{LinkPurpose, Stream, Transport},
 };
 
@@ -90,6 +91,16 @@ pub(crate) struct Dialer {
     /// Connections live here, whichever task asks for them: a caller's own runtime may be busy, or end.
     pub(crate) runtime: Handle,
     complaints: Complaints,
+    rejections: Arc<Mutex<LastRejections>>,
+}
+
+/// The latest handshakes that were rejected, each with its time.
+#[derive(Debug, Default)]
+pub(crate) struct LastRejections {
+    /// For any reason, as `address: reason`.
+    pub(crate) any: Option<(Instant, String)>,
+    /// By a server of another cluster: its address.
+    pub(crate) other_cluster: Option<(Instant, String)>,
 }
 
 /// Who refuses this process for a reason that does not pass by itself, and when that was told last.
@@ -101,7 +112,16 @@ const TOLD_EVERY: Duration = Duration::from_secs(60);
 impl Dialer {
     /// Connections live on the current runtime.
     pub(crate) fn new(transport: Arc<dyn Transport>, deadline: Duration) -> Dialer {
-        Dialer { transport, deadline, runtime: Handle::current(), complaints: Complaints::default() }
+        let (complaints, rejections) = Default::default();
+        Dialer { transport, deadline, runtime: Handle::current(), complaints, rejections }
+    }
+
+    pub(crate) fn rejections(&self) -> MutexGuard<'_, LastRejections> {
+        self.rejections.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn note_rejection(&self, addr: &str, why: &str) {
+        self.rejections().any = Some((Instant::now(), format!("{addr}: {why}")));
     }
 
     /// Connects and introduces us.
@@ -117,6 +137,9 @@ impl Dialer {
             Ok(Err(error)) => {
                 if error.kind() == io::ErrorKind::PermissionDenied {
                     self.complain(addr, &error);
+                }
+                if is_rejection(&error) {
+                    self.note_rejection(addr, &describe(&error));
                 }
                 return Err(error);
             }
@@ -149,10 +172,15 @@ impl Dialer {
             None => Ok((stream, welcome.cluster)),
             Some(_) if cluster.is_some_and(|ours| ![ours, Welcome::NO_CLUSTER].contains(&welcome.cluster)) => {
                 let why = "it belongs to another cluster";
+                self.note_rejection(addr, why);
+                self.rejections().other_cluster = Some((Instant::now(), addr.to_owned()));
                 self.complain(addr, &format!("{why}; if this process's own was founded anew, start the process again"));
                 Err(io::Error::new(io::ErrorKind::ConnectionRefused, format!("{addr}: {why}")))
             }
-            Some(why) => Err(io::Error::new(io::ErrorKind::ConnectionRefused, format!("{addr} refused: {why}"))),
+            Some(why) => {
+                self.note_rejection(addr, &why);
+                Err(io::Error::new(io::ErrorKind::ConnectionRefused, format!("{addr} refused: {why}")))
+            }
         }
     }
 }

@@ -24,6 +24,7 @@ use crate::{
     rpc::{NoAnswer, Rpc, SIGN_OF_LIFE},
     snapshot::{SnapshotFile, Snapshots},
     state_machine::Shared,
+    survey::Survey,
     timing::RaftTiming,
     transport::Stream,
     wire::{RaftAnswer, RaftAsk, SnapshotAnswer, SnapshotAsk},
@@ -42,6 +43,7 @@ pub(crate) struct Peers {
     pub(crate) dialer: Dialer,
     pub(crate) cluster: SharedClusterId,
     pub(crate) shared: Arc<Shared>,
+    pub(crate) survey: Arc<Survey>,
     pub(crate) timing: RaftTiming,
     /// Who reads the files that are sent.
     pub(crate) mode: WriterMode,
@@ -74,7 +76,8 @@ impl RaftNetworkFactory<Types> for Peers {
 impl Peers {
     /// Where the member is now: it may have moved since the connection was first made.
     fn address(&self, target: u64, known: &Member) -> String {
-        self.shared.look(|applied| applied.membership.get_node(&target).unwrap_or(known).addr.clone())
+        let recorded = self.shared.look(|applied| applied.membership.get_node(&target).unwrap_or(known).addr.clone());
+        self.survey.address(target, recorded)
     }
 }
 

@@ -30,13 +30,16 @@ const REFRESH: Duration = Duration::from_secs(2);
 const AGAIN: Duration = Duration::from_millis(50);
 /// A caller that gave up after so long has met a server that hangs.
 const SUSPICIOUS: Duration = Duration::from_millis(250);
+/// A rejection is reported for this long. Trying every server in turn takes a few seconds if some are silent.
+const REJECTION_MAX_AGE: Duration = Duration::from_secs(15);
 /// Batches of a watch that wait here; more wait at the server, within its bounds.
 const WATCH_QUEUE: usize = 16;
 
 /// A client of the cluster. Clones share their connections.
 ///
 /// It keeps to the cluster of the first server that answers. If that cluster is founded anew, because its database
-/// was emptied for instance, the servers refuse this client and the log says why: the process has to start again.
+/// was emptied for instance, the servers reject this client. [`Remote::replaced_by`] reports that, and the process has
+/// to start again.
 #[derive(Clone)]
 pub struct Remote(Arc<Inner>);
 
@@ -46,6 +49,7 @@ struct Inner {
     lines: Rpcs<Ask, Response>,
     timing: RaftTiming,
     servers: Mutex<Servers>,
+    last_error: Mutex<Option<String>>,
 }
 
 impl Remote {
@@ -61,7 +65,7 @@ impl Remote {
         let cluster = SharedClusterId::default();
         let lines = Rpcs::new(dialer.clone(), cluster.clone(), Channel::Store, timing.rpc);
         let servers = Mutex::new(Servers::new(addrs));
-        let inner = Arc::new(Inner { dialer, cluster, lines, timing, servers });
+        let inner = Arc::new(Inner { dialer, cluster, lines, timing, servers, last_error: Mutex::default() });
         tokio::spawn(keep_up(Arc::downgrade(&inner)));
         Remote(inner)
     }
@@ -77,6 +81,19 @@ impl Remote {
     /// seconds mean something.
     pub fn silent_for(&self) -> Duration {
         self.0.servers().silent_for()
+    }
+
+    /// The address of a server of another cluster, if that cluster has replaced this client's: none of its own servers
+    /// has responded for [`RaftTiming::relief`], and the other cluster has responded recently.
+    pub fn replaced_by(&self) -> Option<String> {
+        let other = self.0.dialer.rejections().other_cluster.clone();
+        self.0.if_current(other).filter(|_| self.silent_for() >= self.0.timing.relief)
+    }
+
+    /// Why the last request failed, or `None` if it succeeded. If no server responded, a rejection is reported in
+    /// preference to a timeout.
+    pub fn last_error(&self) -> Option<String> {
+        self.0.last_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// How it reaches them.
@@ -151,9 +168,36 @@ impl Inner {
         self.servers().demote(addr);
     }
 
+    /// A rejection, if it is recent and no server of this cluster has responded since.
+    fn if_current(&self, rejection: Option<(Instant, String)>) -> Option<String> {
+        let max_age = self.servers().silent_for().min(REJECTION_MAX_AGE);
+        rejection.filter(|(at, _)| at.elapsed() < max_age).map(|(_, text)| text)
+    }
+
+    /// Sends a request, and records why it failed.
+    async fn ask(&self, request: Request) -> Response {
+        let started = Instant::now();
+        let mut response = self.ask_in_turn(request).await;
+        let is_unanswered = started.elapsed() <= self.servers().silent_for();
+        if let Response::Unavailable(why) = &mut response
+            && is_unanswered
+        {
+            let rejection = self.dialer.rejections().any.clone();
+            if let Some(rejection) = self.if_current(rejection) {
+                *why = rejection;
+            }
+        }
+        let error = match &response {
+            Response::Unavailable(why) | Response::Refused(why) | Response::Unknown(why) => Some(why.clone()),
+            _ => None,
+        };
+        *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) = error;
+        response
+    }
+
     /// Asks one server after the other, as long as nothing can have happened (or it does not
     /// matter how often it happens).
-    async fn ask(&self, request: Request) -> Response {
+    async fn ask_in_turn(&self, request: Request) -> Response {
         let until = Instant::now() + self.timing.offer;
         let patience = match request.is_repeatable() {
             true => self.timing.rpc,
@@ -164,6 +208,7 @@ impl Inner {
             for addr in self.order() {
                 match self.attempt(&addr, request.clone(), patience).await {
                     Ok(answer) => return answer,
+                    Err(reason) if reason.starts_with(&addr) => why = reason,
                     Err(reason) => why = format!("{addr}: {reason}"),
                 }
                 if Instant::now() >= until {

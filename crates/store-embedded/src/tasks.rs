@@ -14,9 +14,10 @@ use tokio::time::{Instant, MissedTickBehavior};
 use crate::{
     core::{Core, Proposed},
     fatal::FatalHook,
-    raft::{Leadership, Proposal},
+    raft::{Leadership, Member, Proposal},
     rejoin,
     status::EngineStatus,
+    survey,
     wire::{Ask, Request, Response},
 };
 
@@ -29,6 +30,7 @@ pub(crate) struct Compaction {
 /// Starts all of it. Every task ends when the server stops.
 pub(crate) fn start(core: &Arc<Core>, compaction: Compaction, fatal: FatalHook) {
     tokio::spawn(until_stopped(Arc::clone(core), progress(Arc::clone(core))));
+    tokio::spawn(until_stopped(Arc::clone(core), survey::run(Arc::clone(core))));
     tokio::spawn(until_stopped(Arc::clone(core), end_leases(Arc::clone(core))));
     tokio::spawn(until_stopped(Arc::clone(core), look_after_members(Arc::clone(core))));
     tokio::spawn(until_stopped(Arc::clone(core), compact(Arc::clone(core), compaction)));
@@ -120,11 +122,13 @@ async fn listen_to_the_leader(core: &Core) {
 }
 
 impl Core {
+    /// Where the other members are recorded, or where the survey has found them since.
     fn addresses_of_others(&self) -> Vec<String> {
-        self.shared.look(|applied| {
+        let recorded: Vec<(u64, String)> = self.shared.look(|applied| {
             let nodes = applied.membership.nodes().filter(|(id, _)| **id != self.me);
-            nodes.map(|(_, node)| node.addr.clone()).collect()
-        })
+            nodes.map(|(id, node)| (*id, node.addr.clone())).collect()
+        });
+        recorded.into_iter().map(|(id, addr)| self.survey.address(id, addr)).collect()
     }
 
     /// Connections to servers that are no members any more are of no use.
@@ -192,15 +196,15 @@ impl Core {
 /// After a restart under another name or address, the members are told.
 async fn announce_address(core: Arc<Core>) {
     loop {
-        let known = core.shared.look(|applied| applied.membership.get_node(&core.me).cloned());
-        match known {
-            Some(node) if node.addr == core.addr && node.name == core.name => return,
-            Some(_) => {
-                let request = Request::Move { member: core.me, name: core.name.clone(), addr: core.addr.clone() };
-                core.announce(request).await;
-            }
-            // Nothing is applied yet, or this server is no member any more.
-            None => {}
+        // Nothing may be applied before a leader is elected, so the membership in the log counts too.
+        let applied = core.shared.look(|applied| applied.membership.get_node(&core.me).cloned());
+        let latest = core.metrics().membership_config.get_node(&core.me).cloned();
+        let is_outdated = |node: &Member| node.addr != core.addr || node.name != core.name;
+        if applied.iter().chain(&latest).any(is_outdated) {
+            let request = Request::Move { member: core.me, name: core.name.clone(), addr: core.addr.clone() };
+            core.announce(request).await;
+        } else if applied.is_some() {
+            return;
         }
         tokio::time::sleep(core.timing.membership).await;
     }

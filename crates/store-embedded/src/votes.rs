@@ -60,12 +60,17 @@ fn relief(seats: &[MemberView], leader: u64, patience: Duration) -> Option<BTree
     (voters.len() >= VOTERS_LEFT).then_some(voters)
 }
 
+/// How many of so many servers should vote.
+pub(crate) fn target(servers: usize) -> usize {
+    let possible = servers.min(VOTERS_MAX);
+    if possible.is_multiple_of(2) { possible.saturating_sub(1) } else { possible }
+}
+
 /// The voters after a promotion.
 fn promotion(seats: &[MemberView]) -> Option<BTreeSet<u64>> {
     let mut voters: BTreeSet<u64> = seats.iter().filter(|seat| seat.voter).map(|seat| seat.id).collect();
     let ready: Vec<u64> = seats.iter().filter(|seat| !seat.voter && seat.ready).map(|seat| seat.id).collect();
-    let possible = (voters.len() + ready.len()).min(VOTERS_MAX);
-    let odd = if possible.is_multiple_of(2) { possible - 1 } else { possible };
+    let odd = target(voters.len() + ready.len());
     if odd <= voters.len() {
         return None;
     }

@@ -1,0 +1,135 @@
+//! Prevents a bootstrap while an address behind `--join` may belong to an existing cluster.
+//!
+//! [`crate::formation`] chooses which of the fresh servers bootstraps the cluster. This module decides whether any of
+//! them may: every address must respond as a newcomer, or have been silent without a break for the bootstrap timeout.
+//! An address that rejects this server is alive, so it blocks the bootstrap for as long as it does.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use tokio::time::Instant;
+
+use crate::probe::Probed;
+
+/// An address is still probed for this long after a name has stopped resolving to it. Service discovery drops
+/// servers that fail a health check, and those are the servers that must not be overlooked.
+const DELISTED_GRACE: Duration = Duration::from_secs(30);
+
+/// What one server knows about the addresses behind `--join`.
+#[derive(Debug)]
+pub(crate) struct BootstrapGuard {
+    timeout: Duration,
+    /// When each address was last listed, or last rejected this server.
+    listed: BTreeMap<String, Instant>,
+    silent_since: BTreeMap<String, Instant>,
+}
+
+/// The addresses that prevent a bootstrap, each with its error.
+#[derive(Default, PartialEq, Eq, Debug)]
+pub(crate) struct Blockers {
+    pub(crate) rejecting: BTreeMap<String, String>,
+    pub(crate) silent: BTreeMap<String, String>,
+}
+
+impl Blockers {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.rejecting.is_empty() && self.silent.is_empty()
+    }
+}
+
+impl BootstrapGuard {
+    pub(crate) fn new(timeout: Duration) -> BootstrapGuard {
+        BootstrapGuard { timeout, listed: BTreeMap::new(), silent_since: BTreeMap::new() }
+    }
+
+    /// The addresses to probe in this round, given those that `--join` resolves to now.
+    pub(crate) fn addresses(&mut self, resolved: BTreeSet<String>, now: Instant) -> BTreeSet<String> {
+        self.listed.retain(|_, at| now.duration_since(*at) < DELISTED_GRACE);
+        self.listed.extend(resolved.into_iter().map(|addr| (addr, now)));
+        self.listed.keys().cloned().collect()
+    }
+
+    /// Records the results of one round. A bootstrap is allowed in this round if there are no blockers.
+    pub(crate) fn blockers(&mut self, round: BTreeMap<String, Probed>, now: Instant) -> Blockers {
+        let before = std::mem::take(&mut self.silent_since);
+        let mut blockers = Blockers::default();
+        for (addr, probed) in round {
+            match probed {
+                Probed::Newcomer => {}
+                Probed::Member(_) => drop(blockers.rejecting.insert(addr, "it has a cluster".to_owned())),
+                Probed::Rejected(why) => {
+                    self.listed.entry(addr.clone()).and_modify(|at| *at = now);
+                    blockers.rejecting.insert(addr, why);
+                }
+                Probed::Silent(why) => {
+                    let since = before.get(&addr).copied().unwrap_or(now);
+                    self.silent_since.insert(addr.clone(), since);
+                    if now.duration_since(since) < self.timeout {
+                        blockers.silent.insert(addr, why);
+                    }
+                }
+            }
+        }
+        blockers
+    }
+
+    /// The addresses that were silent in the last round.
+    pub(crate) fn silent(&self) -> Vec<&str> {
+        self.silent_since.keys().map(String::as_str).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(600);
+
+    fn silent() -> Probed {
+        Probed::Silent("connection refused".to_owned())
+    }
+
+    fn rejected() -> Probed {
+        Probed::Rejected("it has another secret".to_owned())
+    }
+
+    /// Whether a bootstrap is allowed after each round. A round is its time in seconds and the result for one address.
+    fn allowed<const N: usize>(rounds: [(u64, Probed); N]) -> [bool; N] {
+        let (start, mut guard) = (Instant::now(), BootstrapGuard::new(TIMEOUT));
+        rounds.map(|(secs, probed)| {
+            let round = BTreeMap::from([("new".to_owned(), Probed::Newcomer), ("old".to_owned(), probed)]);
+            guard.blockers(round, start + Duration::from_secs(secs)).is_empty()
+        })
+    }
+
+    #[test]
+    fn a_silent_address_blocks_until_the_timeout() {
+        assert_eq!(allowed([(0, silent()), (599, silent()), (600, silent())]), [false, false, true]);
+    }
+
+    #[test]
+    fn a_rejection_blocks_for_ever_and_restarts_the_silence() {
+        assert_eq!(allowed([(0, rejected()), (100_000, rejected())]), [false, false]);
+        let rounds = [(0, silent()), (599, rejected()), (600, silent()), (1_199, silent()), (1_200, silent())];
+        assert_eq!(allowed(rounds), [false, false, false, false, true]);
+    }
+
+    #[test]
+    fn a_newcomer_counts_only_in_the_round_in_which_it_responds() {
+        assert_eq!(allowed([(0, silent()), (700, Probed::Newcomer), (701, silent())]), [false, true, false]);
+    }
+
+    #[test]
+    fn a_delisted_address_is_probed_for_thirty_seconds_or_while_it_rejects() {
+        let (start, mut guard) = (Instant::now(), BootstrapGuard::new(TIMEOUT));
+        let at = |secs| start + Duration::from_secs(secs);
+        let both = BTreeSet::from(["rejecting".to_owned(), "silent".to_owned()]);
+        assert_eq!(guard.addresses(both.clone(), at(0)), both);
+        assert_eq!(guard.addresses(BTreeSet::new(), at(29)), both);
+        guard.blockers(BTreeMap::from([("rejecting".to_owned(), rejected()), ("silent".to_owned(), silent())]), at(29));
+        assert_eq!(guard.addresses(BTreeSet::new(), at(30)), BTreeSet::from(["rejecting".to_owned()]));
+        assert_eq!(guard.addresses(BTreeSet::new(), at(59)), BTreeSet::new());
+    }
+}

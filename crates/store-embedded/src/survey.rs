@@ -1,0 +1,286 @@
+//! Probes the `--join` addresses and the members that are not known to be reachable.
+//!
+//! The survey needs no leader and no quorum. It finds members that have returned at a new address, so that consensus
+//! can dial them before their move is committed. It also reports other clusters, and why a member is unreachable.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use tokio::time::Instant;
+use tracing::{info, warn};
+
+use crate::{
+    core::Core,
+    frame::{self, FRAME_MAX},
+    probe::{Greeting, Probed, describe, greet},
+    rpc::Numbered,
+    status::{EngineStatus, MemberStatus},
+    transport::Stream,
+    wire::{Ask, Request, Response},
+};
+
+const INTERVAL_WITH_QUORUM: Duration = Duration::from_secs(5);
+const INTERVAL_WITHOUT_QUORUM: Duration = Duration::from_secs(1);
+/// Another cluster is still reported for this long while its address is silent, so that one slow response does not
+/// clear the report.
+const OTHER_CLUSTER_GRACE: Duration = Duration::from_secs(8);
+
+/// What a server has found at its `--join` addresses and at the addresses of other members.
+#[derive(Clone, Default, Debug, PartialEq)]
+pub struct Neighbours {
+    /// The `--join` addresses that respond for another cluster.
+    pub other_clusters: Vec<String>,
+    /// The `--join` addresses that reject this server, each with the reason.
+    pub rejecting: BTreeMap<String, String>,
+    /// The members that cannot be reached, by name, each with `address: reason`.
+    pub unreachable: BTreeMap<String, String>,
+}
+
+/// The results of the latest round.
+#[derive(Debug, Default)]
+pub(crate) struct Survey(Mutex<SurveyState>);
+
+#[derive(Debug, Default)]
+struct SurveyState {
+    moved: BTreeMap<u64, Moved>,
+    /// The addresses that members have announced to this server. They are probed like `--join` addresses.
+    announced: BTreeMap<u64, String>,
+    /// When each address last responded for another cluster.
+    other_clusters: BTreeMap<String, Instant>,
+    rejecting: BTreeMap<String, String>,
+    unreachable: BTreeMap<u64, String>,
+}
+
+/// A member that responds at another address than the recorded one.
+#[derive(Clone, PartialEq, Eq, Debug)]
+struct Moved {
+    recorded: String,
+    found: String,
+}
+
+/// What a probe found at an address.
+enum Sighting {
+    /// The member of this cluster with this id.
+    Ours(u64),
+    Other(Probed),
+}
+
+impl Survey {
+    fn state(&self) -> MutexGuard<'_, SurveyState> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Where to dial a member that has this recorded address.
+    pub(crate) fn address(&self, member: u64, recorded: String) -> String {
+        match self.state().moved.get(&member) {
+            Some(moved) if moved.recorded == recorded => moved.found.clone(),
+            Some(_) | None => recorded,
+        }
+    }
+
+    /// Notes that a member asks to be recorded at this address. Without a leader that request fails, but it is how a
+    /// server without `--join` finds the others.
+    pub(crate) fn announced(&self, member: u64, addr: &str) {
+        self.state().announced.insert(member, addr.to_owned());
+    }
+}
+
+/// Runs a round at each interval, and as soon as a member's address or reachability changes.
+pub(crate) async fn run(core: Arc<Core>) {
+    let mut last: Option<(Instant, Vec<MemberStatus>)> = None;
+    loop {
+        let status = core.status();
+        let interval = if status.has_quorum { INTERVAL_WITH_QUORUM } else { INTERVAL_WITHOUT_QUORUM };
+        if last.as_ref().is_none_or(|(at, members)| at.elapsed() >= interval || *members != status.members) {
+            let started = Instant::now();
+            core.survey_once(&status).await;
+            last = Some((started, status.members));
+        }
+        tokio::time::sleep(core.timing.membership).await;
+    }
+}
+
+impl Core {
+    pub(crate) fn neighbours(&self) -> Neighbours {
+        let members = self.status().members;
+        let state = self.survey.state();
+        let unreachable = members.into_iter().filter(|member| member.reachable != Some(true));
+        Neighbours {
+            other_clusters: state.other_clusters.keys().cloned().collect(),
+            rejecting: state.rejecting.clone(),
+            unreachable: unreachable
+                .filter_map(|member| Some((member.name, state.unreachable.get(&member.id)?.clone())))
+                .collect(),
+        }
+    }
+
+    async fn survey_once(&self, status: &EngineStatus) {
+        let (mut addrs, moved): (BTreeSet<String>, BTreeSet<u64>) = {
+            let mut state = self.survey.state();
+            let is_pending = |id: u64, addr: &str| status.members.iter().any(|m| m.id == id && m.addr != addr);
+            state.announced.retain(|id, addr| is_pending(*id, addr));
+            (state.announced.values().cloned().collect(), state.moved.keys().copied().collect())
+        };
+        let others = status.members.iter().filter(|member| member.id != self.me);
+        let (reachable, missing): (Vec<&MemberStatus>, Vec<&MemberStatus>) =
+            others.partition(|member| member.reachable == Some(true) && !moved.contains(&member.id));
+        // Consensus dials the applied address, which is older than the one in the log until a leader is elected.
+        let missing: Vec<(&MemberStatus, String)> =
+            missing.into_iter().map(|member| (member, self.applied_address(member))).collect();
+
+        let resolved = join_all(self.hints.iter().map(|name| self.transport.resolve(name))).await;
+        let mut join: BTreeSet<String> = resolved.into_iter().flatten().flatten().collect();
+        join.retain(|addr| *addr != self.addr && reachable.iter().all(|member| member.addr != *addr));
+        addrs.extend(join.iter().cloned());
+        addrs.extend(missing.iter().flat_map(|(member, recorded)| [member.addr.clone(), recorded.clone()]));
+        let probes = addrs.into_iter().map(async |addr| {
+            let sighting = self.identify(&addr).await;
+            (addr, sighting)
+        });
+        let sightings: BTreeMap<String, Sighting> = join_all(probes).await.into_iter().collect();
+
+        let mut state = self.survey.state();
+        state.record_members(&missing, &sightings);
+        state.record_join_addresses(&join, &sightings);
+    }
+
+    fn applied_address(&self, member: &MemberStatus) -> String {
+        self.shared.look(|applied| applied.membership.get_node(&member.id).map_or(&member.addr, |n| &n.addr).clone())
+    }
+
+    async fn identify(&self, addr: &str) -> Sighting {
+        let mut stream = match greet(&*self.transport, addr, self.timing.connect).await {
+            Ok(Greeting::Member { cluster, stream }) if cluster == self.cluster => stream,
+            Ok(Greeting::Member { cluster, .. }) => return Sighting::Other(Probed::Member(cluster)),
+            Ok(Greeting::Newcomer(_)) => return Sighting::Other(Probed::Newcomer),
+            Err(error) => return Sighting::Other(Probed::from_error(&error)),
+        };
+        // On the same connection, because a load balancer may send the next one to another server.
+        let why = match tokio::time::timeout(self.timing.rpc, member_id(&mut stream)).await {
+            Ok(Ok(id)) => return Sighting::Ours(id),
+            Ok(Err(error)) => describe(&error),
+            Err(_) => format!("no response within {:?}", self.timing.rpc),
+        };
+        Sighting::Other(Probed::Silent(why))
+    }
+}
+
+async fn member_id(stream: &mut Box<dyn Stream>) -> io::Result<u64> {
+    frame::send(stream, &Numbered { number: 1, body: Ask { relayed: true, request: Request::Status } }).await?;
+    loop {
+        let message = frame::read(stream, FRAME_MAX).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
+        // An empty frame is a sign of life.
+        if !message.is_empty() {
+            return match frame::decode::<Numbered<Response>>(&message)?.body {
+                Response::Status(status) => Ok(status.id),
+                other => Err(io::Error::other(other.unexpected())),
+            };
+        }
+    }
+}
+
+impl SurveyState {
+    /// `missing` has the members that were looked for, each with its recorded address.
+    fn record_members(&mut self, missing: &[(&MemberStatus, String)], sightings: &BTreeMap<String, Sighting>) {
+        let before = std::mem::take(&mut self.moved);
+        self.unreachable.clear();
+        for (member, recorded) in missing {
+            let is_member = |sighting: &Sighting| matches!(sighting, Sighting::Ours(id) if *id == member.id);
+            let why = match sightings.get(recorded) {
+                Some(sighting) if is_member(sighting) && member.reachable == Some(false) => {
+                    "it responds to this server, but the leader does not reach it".to_owned()
+                }
+                Some(sighting) if !is_member(sighting) => {
+                    if let Some((found, _)) = sightings.iter().find(|(_, sighting)| is_member(sighting)) {
+                        let moved = Moved { recorded: recorded.clone(), found: found.clone() };
+                        if before.get(&member.id) != Some(&moved) {
+                            info!("server {} has moved from {recorded} to {found}", member.name);
+                        }
+                        self.moved.insert(member.id, moved);
+                        continue;
+                    }
+                    sighting.why_not_the_member()
+                }
+                Some(_) | None => continue,
+            };
+            self.unreachable.insert(member.id, format!("{recorded}: {why}"));
+        }
+    }
+
+    fn record_join_addresses(&mut self, join: &BTreeSet<String>, sightings: &BTreeMap<String, Sighting>) {
+        let before = std::mem::take(&mut self.other_clusters);
+        self.rejecting.clear();
+        for (addr, sighting) in sightings.iter().filter(|(addr, _)| join.contains(*addr)) {
+            match sighting {
+                Sighting::Other(Probed::Member(cluster)) => {
+                    if !before.contains_key(addr) {
+                        warn!(
+                            "the --join address {addr} belongs to another cluster ({cluster:032x}); stop the servers \
+                             of one of the two clusters, or correct --join"
+                        );
+                    }
+                    self.other_clusters.insert(addr.clone(), Instant::now());
+                }
+                Sighting::Other(Probed::Silent(_)) => {
+                    let recent = before.get(addr).filter(|at| at.elapsed() < OTHER_CLUSTER_GRACE);
+                    self.other_clusters.extend(recent.map(|at| (addr.clone(), *at)));
+                }
+                Sighting::Other(Probed::Rejected(why)) => drop(self.rejecting.insert(addr.clone(), why.clone())),
+                Sighting::Other(Probed::Newcomer) | Sighting::Ours(_) => {}
+            }
+        }
+    }
+}
+
+impl Sighting {
+    fn why_not_the_member(&self) -> String {
+        match self {
+            Sighting::Ours(id) => format!("member {id} has this address now"),
+            Sighting::Other(Probed::Member(_)) => "a server of another cluster has this address now".to_owned(),
+            Sighting::Other(Probed::Newcomer) => {
+                "a server with an empty data directory has this address now".to_owned()
+            }
+            Sighting::Other(Probed::Rejected(why) | Probed::Silent(why)) => why.clone(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The survey after a round that looked for member 2, which is recorded at `old`.
+    fn after<const N: usize>(sightings: [(&str, Sighting); N]) -> Survey {
+        let member = MemberStatus { id: 2, name: "b".to_owned(), addr: "old".to_owned(), voter: true, reachable: None };
+        let sightings = sightings.into_iter().map(|(addr, sighting)| (addr.to_owned(), sighting)).collect();
+        let survey = Survey::default();
+        survey.state().record_members(&[(&member, member.addr.clone())], &sightings);
+        survey
+    }
+
+    #[test]
+    fn a_member_is_dialled_where_it_was_found_until_its_recorded_address_changes() {
+        let survey = after([("old", Sighting::Ours(3)), ("new", Sighting::Ours(2))]);
+        assert_eq!(survey.address(2, "old".to_owned()), "new");
+        assert_eq!(survey.address(2, "newer".to_owned()), "newer");
+        assert!(survey.state().unreachable.is_empty());
+    }
+
+    #[test]
+    fn an_alias_does_not_replace_a_recorded_address_that_works() {
+        let survey = after([("alias", Sighting::Ours(2)), ("old", Sighting::Ours(2))]);
+        assert_eq!(survey.address(2, "old".to_owned()), "old");
+    }
+
+    #[test]
+    fn a_member_that_is_not_found_is_reported_with_the_error_at_its_address() {
+        let refused = Sighting::Other(Probed::Silent("connection refused".to_owned()));
+        let survey = after([("alias", Sighting::Ours(1)), ("old", refused)]);
+        assert_eq!(survey.state().unreachable[&2], "old: connection refused");
+    }
+}
