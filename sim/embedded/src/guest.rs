@@ -49,6 +49,13 @@ impl Guest {
         *clients = client::start(&store, pen, &self.memories, "l/", (dice.roll(), pause_ms));
     }
 
+    /// Inspects its client, if its process is running.
+    pub(crate) fn look<T>(&self, look: impl FnOnce(&Remote) -> T) -> Option<T> {
+        let (host, remote, _) = self.process.as_ref()?;
+        let _clock = host.enter();
+        Some(look(remote))
+    }
+
     pub(crate) fn hush(&mut self) {
         if let Some((_, _, clients)) = &mut self.process {
             clients.drain(..).for_each(|client| client.abort());

@@ -12,6 +12,7 @@ compile_error!(
      variable overrides that file"
 );
 
+mod deployments;
 mod disk;
 mod fault;
 mod guest;

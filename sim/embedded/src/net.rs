@@ -49,6 +49,10 @@ struct Fabric {
     /// Machines without power: they do not even refuse.
     dark: BTreeSet<Place>,
     places: BTreeMap<String, Place>,
+    /// Names that resolve to several addresses.
+    services: BTreeMap<String, Vec<String>>,
+    /// These places have another secret than the rest, so connections between the two groups are rejected.
+    other_secret: BTreeSet<Place>,
     /// Who was called to take a snapshot, since it was last asked.
     receivers: Vec<Place>,
     weather: Weather,
@@ -141,6 +145,8 @@ impl Network {
             cuts: BTreeMap::new(),
             dark: BTreeSet::new(),
             places: BTreeMap::new(),
+            services: BTreeMap::new(),
+            other_secret: BTreeSet::new(),
             receivers: Vec::new(),
             weather: Weather { delay_ms: 3, breaks: 0 },
         })))
@@ -158,6 +164,16 @@ impl Network {
     /// Who is found at an address, even while nobody listens.
     pub(crate) fn name(&self, addr: &str, place: Place) {
         self.fabric().places.insert(addr.to_owned(), place);
+    }
+
+    /// From now on the name resolves to these addresses.
+    pub(crate) fn publish(&self, name: &str, addrs: Vec<String>) {
+        self.fabric().services.insert(name.to_owned(), addrs);
+    }
+
+    /// From now on exactly these places have another secret than the rest.
+    pub(crate) fn set_other_secret(&self, places: &[Place]) {
+        self.fabric().other_secret = places.iter().copied().collect();
     }
 
     pub(crate) fn cut(&self, from: Place, to: Place) {
@@ -410,6 +426,10 @@ impl Transport for Socket {
                 let Some(place) = fabric.places.get(addr).copied() else {
                     return Err(io::ErrorKind::NotFound.into());
                 };
+                let secrets_differ = fabric.other_secret.contains(&place) != fabric.other_secret.contains(&self.place);
+                if secrets_differ && fabric.listeners.contains_key(addr) {
+                    return Err(io::Error::new(io::ErrorKind::PermissionDenied, "it has another secret"));
+                }
                 let mut called = End::new(place, Pulse::default());
                 // Until the call arrives there is nobody.
                 called.dropped = true;
@@ -423,6 +443,11 @@ impl Transport for Socket {
             std::future::poll_fn(|cx| wire.poll_accepted(cx)).await?;
             Ok(Box::new(wire) as Box<dyn Stream>)
         })
+    }
+
+    fn resolve<'a>(&'a self, name: &'a str) -> BoxFuture<'a, io::Result<Vec<String>>> {
+        let addrs = self.network.fabric().services.get(name).cloned();
+        Box::pin(std::future::ready(Ok(addrs.unwrap_or_else(|| vec![name.to_owned()]))))
     }
 
     fn listen<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, io::Result<Box<dyn Listener>>> {

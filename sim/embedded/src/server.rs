@@ -9,7 +9,9 @@ use std::{
     time::Duration,
 };
 
-use tenure_store_embedded::{Embedded, EngineConfig, EngineError, EngineStatus, FatalHook, RaftTiming, WriterMode};
+use tenure_store_embedded::{
+    Embedded, EngineConfig, EngineError, EngineStatus, FatalHook, RaftTiming, WaitHook, WriterMode,
+};
 
 use crate::{
     client::{self, Memory},
@@ -55,6 +57,8 @@ pub(crate) struct Server {
     pub(crate) join: Vec<String>,
     /// So many found the cluster, if all are started alike.
     pub(crate) expect: Option<usize>,
+    /// How long an address must be silent before a cluster is bootstrapped without it.
+    pub(crate) bootstrap_timeout: Duration,
     /// Whether there is a machine at this place.
     pub(crate) is_there: bool,
     /// What its clients remember across its restarts.
@@ -87,6 +91,7 @@ struct Slot {
     engine: Option<Arc<Embedded>>,
     refused: Option<Refusal>,
     fatal: Option<String>,
+    waiting: String,
 }
 
 /// Why it did not start.
@@ -134,6 +139,7 @@ impl Server {
             rate_ppm: 0,
             join: Vec::new(),
             expect: None,
+            bootstrap_timeout: Duration::from_secs(600),
             is_there: true,
             memories: (0..5).map(|_| Memory::default()).collect(),
             process: None,
@@ -164,9 +170,12 @@ impl Server {
             dying.stop();
             lock(&noted).fatal.get_or_insert(fatal.to_string());
         });
+        let reported = Arc::clone(&slot);
         let config = EngineConfig {
             join: self.join.clone(),
             expect: self.expect,
+            bootstrap_timeout: self.bootstrap_timeout,
+            waiting: WaitHook::new(move |reason| reason.clone_into(&mut lock(&reported).waiting)),
             timing: timing(),
             transport: world.network.at(self.place, pulse),
             fatal,
@@ -218,6 +227,11 @@ impl Server {
     /// What made it stop by itself, if it did.
     pub(crate) fn fatal(&self) -> Option<String> {
         lock(&self.process.as_ref()?.slot).fatal.clone()
+    }
+
+    /// The last reason that its process gave for waiting at its start.
+    pub(crate) fn waiting(&self) -> String {
+        self.process.as_ref().map(|process| lock(&process.slot).waiting.clone()).unwrap_or_default()
     }
 
     pub(crate) fn refusal(&self) -> Option<Refusal> {

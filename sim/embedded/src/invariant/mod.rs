@@ -50,9 +50,9 @@ impl Case<'_> {
 
 type Check = fn(&mut Case<'_>);
 
-/// Every invariant that is judged on the whole history, with its sentence. Five more are judged
-/// while the world runs, where they are seen: `heals`, `starts`, `syncs`, `reasons` and `panics`.
-pub const ALL: [(&str, &str); 18] = [
+/// Every invariant that is judged on the whole history, with its sentence. Six more are judged
+/// while the world runs, where they are seen: `heals`, `readiness`, `starts`, `syncs`, `reasons` and `panics`.
+pub const ALL: [(&str, &str); 19] = [
     ("clusters", clusters::SENTENCE),
     ("commits", commits::SENTENCE),
     ("reads", reads::SENTENCE),
@@ -67,6 +67,7 @@ pub const ALL: [(&str, &str); 18] = [
     ("voters", voters::SENTENCE),
     ("relief", relief::SENTENCE),
     ("heals", "After the last fault, every handle serves and all servers come to agree within the stated bound."),
+    ("readiness", "Killing an old server as soon as its replacement is ready never loses quorum."),
     ("starts", "What a crash can explain is no damage: a server whose disk only crashed starts again."),
     ("syncs", "A write or a sync of the log that failed ends the process, which does nothing more to the disk."),
     (

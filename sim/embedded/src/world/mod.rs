@@ -6,6 +6,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
+    time::Duration,
 };
 
 use tenure_store_embedded::Embedded;
@@ -13,7 +14,7 @@ use tenure_store_embedded::Embedded;
 use crate::{
     chaos::{Chaos, Drawn, Kind},
     clock::{Time, Truth},
-    context,
+    context, deployments,
     dice::Dice,
     disk::Platter,
     fault::Fault,
@@ -95,11 +96,11 @@ enum Undo {
 pub(crate) fn run(seed: u64, again: Option<Vec<Drawn>>) -> History {
     let mut world = World::new(seed);
     world.live(seed, again);
-    world.finish()
+    world.finish(seed)
 }
 
 /// Nobody may have panicked without an excuse.
-fn witness(recorder: &Recorder, excuses: impl Fn(&Panic) -> bool) {
+pub(crate) fn witness(recorder: &Recorder, excuses: impl Fn(&Panic) -> bool) {
     for panic in panics::take() {
         if !excuses(&panic) {
             recorder.find("panics", panic.what);
@@ -120,6 +121,10 @@ impl World {
         let new = |place| {
             let mut server = Server::new(place, Platter::new(Dice::new(seed, &format!("disk {place}"))));
             server.is_there = place < count;
+            if seed.is_multiple_of(2) {
+                // Silent servers block nothing then, so the expected number alone must prevent a second cluster.
+                server.bootstrap_timeout = Duration::ZERO;
+            }
             server
         };
         let servers: Vec<Server> = (0..places).map(new).collect();
@@ -482,7 +487,7 @@ impl World {
             })
     }
 
-    fn finish(mut self) -> History {
+    fn finish(mut self, seed: u64) -> History {
         for index in 0..self.servers.len() {
             self.end(index, End::Killed, 0, 0);
         }
@@ -491,6 +496,7 @@ impl World {
         for (what, times) in self.servers.iter().flat_map(|server| server.platter.seen()) {
             self.recorder.count_more(what, times);
         }
+        deployments::run(seed, &self.recorder);
         let mut history = std::mem::take(&mut *self.recorder.history());
         history.votes = self.wiretap.votes();
         history

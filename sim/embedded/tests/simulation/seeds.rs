@@ -69,6 +69,7 @@ fn enough(coverage: &Coverage) {
     }
     let floors = [
         ("clusters founded by servers that were started alike", 7),
+        ("scripted deployments", 40),
         ("servers that ended themselves", 40),
         ("starts that a disk refused", 30),
         ("damage that was refused", 3),
