@@ -1,75 +1,111 @@
-//! Rows of a web service: one GET.
+//! Rows of a web service: one GET for each page.
+
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use hyper::{
     Request, StatusCode,
-    header::{ACCEPT, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, LINK, TRANSFER_ENCODING},
+    header::{ACCEPT, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, TRANSFER_ENCODING},
 };
 use tenure_core::catalog::{HttpRows, RowFormat};
+use url::Url;
 
-use super::{RowList, blocking, list::check_length, resolved, text};
+use super::{
+    RowList, blocking,
+    list::check_length,
+    paging::{self, PageSigns},
+    resolved, text,
+};
 use crate::{
     encoding::to_utf8,
     http::{HttpClient, charset, content_coding},
 };
 
+/// The longest list fits into so many pages of 50 rows.
+const MAX_PAGES: usize = 2_000;
+
+/// One read of a list, across its pages.
+struct PagedRead<'a> {
+    from: &'a HttpRows,
+    client: &'a HttpClient,
+    bearer: Option<String>,
+    /// The length of all response bodies so far.
+    bytes: usize,
+}
+
 pub(super) async fn read(from: &HttpRows, client: &HttpClient) -> Result<RowList, String> {
-    let HttpRows { url, bearer, tls_ca, format, items, item } = from.clone();
-    let mut request = Request::get(&url).header(ACCEPT, "application/json, */*;q=0.5");
-    if let Some(bearer) = &bearer {
-        request = request.header(AUTHORIZATION, format!("Bearer {}", resolved(bearer).await?));
+    let bearer = match &from.bearer {
+        Some(bearer) => Some(resolved(bearer).await?),
+        None => None,
+    };
+    let mut read = PagedRead { from, client, bearer, bytes: 0 };
+    let mut url = Url::parse(&from.url).map_err(|error| format!("`url`: {error}"))?;
+    // A query may hold a secret, so messages leave it out.
+    let first = from.url.split('?').next().unwrap_or_default();
+    let (mut all, mut earlier, mut visited) = (RowList::default(), PageSigns::default(), BTreeSet::new());
+    for number in 1..=MAX_PAGES {
+        let place = if number == 1 { first.to_owned() } else { format!("page {number} of {first}") };
+        let placed = |why: String| format!("{place}: {why}");
+        // The first URL is sent as it was written.
+        let (rows, mut signs) = read.page(if number == 1 { &from.url } else { url.as_str() }, &url, &place).await?;
+        all.append(rows).map_err(placed)?;
+        signs.keep_totals_of(earlier);
+        let Some(next) = signs.next_url(&url).map_err(placed)? else {
+            return signs.check_is_last(all.rows().len(), number).map(|()| all).map_err(placed);
+        };
+        visited.insert(url);
+        if visited.contains(&next) {
+            return Err(placed(paging::refusal("its link to the next page leads to a page that was already read")));
+        }
+        (url, earlier) = (next, signs);
     }
-    let request = request.body(Bytes::new()).map_err(|error| format!("`url` or `bearer`: {error}"))?;
-    let (head, mut body) = client.send(request, tls_ca.as_deref()).await?.into_parts();
-    let place = url.split('?').next().unwrap_or_default();
-    let texts = |name| head.headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
-    if head.status != StatusCode::OK {
-        let hint =
-            if head.status.is_redirection() { "; redirects are not followed, so name the final URL" } else { "" };
-        return Err(format!("{place} answers {}{hint}", head.status));
-    }
-    if texts(LINK).any(names_next_page) {
-        return Err(format!("{place} answers one page of several; let a command (`exec`) fetch them all"));
-    }
-    if let Some(coding) = content_coding(&head.headers) {
-        return Err(format!("{place} answers with {coding}, which is not unpacked; let a command (`exec`) fetch it"));
-    }
-    let named = texts(CONTENT_TYPE).next().and_then(charset);
-    let format = format.unwrap_or_else(|| text::format_of(texts(CONTENT_TYPE).next().unwrap_or_default()));
-    // Only JSON shows by itself that it is whole.
-    if format != RowFormat::Json && texts(CONTENT_LENGTH).chain(texts(TRANSFER_ENCODING)).next().is_none() {
-        return Err(format!("{place} answers without Content-Length, so a list that broke off would look whole"));
-    }
-    let mut bytes = Vec::new();
-    while let Some(more) = body.next().await.map_err(|why| format!("{place}: {why}"))? {
-        bytes.extend_from_slice(&more);
-        check_length(bytes.len())?;
-    }
-    let parse = move || text::parse(&to_utf8(&bytes, named).map_or(bytes, String::into_bytes), format, &items, &item);
-    blocking(parse).await.map_err(|why| format!("{place}: {why}"))
+    Err(format!("{first} has more than {MAX_PAGES} pages; ask for larger pages in `url`"))
 }
 
-/// True if a `Link` header has the relation `next`, in any letter case and among others (RFC 8288).
-fn names_next_page(header: &str) -> bool {
-    let outside_of_urls = header.split('<').map(|link| link.split_once('>').map_or("", |(_, parameters)| parameters));
-    let mut parameters = outside_of_urls.flat_map(|it| it.split([';', ','])).filter_map(|it| it.split_once('='));
-    parameters.any(|(name, value)| {
-        name.trim().eq_ignore_ascii_case("rel")
-            && value.split(['"', '\'', ' ', '\t']).any(|it| it.eq_ignore_ascii_case("next"))
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_next_page_is_found_however_its_link_is_spelled() {
-        for link in [r#"</2>; rel="next""#, r#"</2>; rel="last next""#, "</1>; rel=prev, </2>; REL = Next"] {
-            assert!(names_next_page(link), "{link}");
+impl PagedRead<'_> {
+    /// Fetches `target`, which is `url` as text. `place` names the page in errors.
+    async fn page(&mut self, target: &str, url: &Url, place: &str) -> Result<(RowList, PageSigns), String> {
+        let HttpRows { tls_ca, format, items, item, .. } = self.from.clone();
+        let mut request = Request::get(target).header(ACCEPT, "application/json, */*;q=0.5");
+        if let Some(bearer) = &self.bearer {
+            request = request.header(AUTHORIZATION, format!("Bearer {bearer}"));
         }
-        for link in ["</a?x;rel=next>; rel=self", r#"</a>; rel="nextgen"; title="next""#] {
-            assert!(!names_next_page(link), "{link}");
+        let request = request.body(Bytes::new()).map_err(|error| format!("{place}: `url` or `bearer`: {error}"))?;
+        let (head, mut body) = self.client.send(request, tls_ca.as_deref()).await?.into_parts();
+        let texts = |name| head.headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
+        if head.status != StatusCode::OK {
+            let hint = match head.status {
+                StatusCode::PARTIAL_CONTENT => {
+                    "; that is only a part of the list, so let a command (`exec`) fetch all of it"
+                }
+                status if status.is_redirection() => "; redirects are not followed, so name the final URL",
+                _ => "",
+            };
+            return Err(format!("{place} answers {}{hint}", head.status));
         }
+        if let Some(coding) = content_coding(&head.headers) {
+            return Err(format!(
+                "{place} answers with {coding}, which is not unpacked; let a command (`exec`) fetch it"
+            ));
+        }
+        let named = texts(CONTENT_TYPE).next().and_then(charset);
+        let format = format.unwrap_or_else(|| text::format_of(texts(CONTENT_TYPE).next().unwrap_or_default()));
+        // Only JSON shows by itself that it is whole.
+        if format != RowFormat::Json && texts(CONTENT_LENGTH).chain(texts(TRANSFER_ENCODING)).next().is_none() {
+            return Err(format!("{place} answers without Content-Length, so a list that broke off would look whole"));
+        }
+        let mut bytes = Vec::new();
+        while let Some(more) = body.next().await.map_err(|why| format!("{place}: {why}"))? {
+            bytes.extend_from_slice(&more);
+            self.bytes += more.len();
+            check_length(self.bytes)?;
+        }
+        let mut signs = PageSigns::of_headers(&head.headers, url);
+        let parse = move || {
+            let bytes = to_utf8(&bytes, named).map_or(bytes, String::into_bytes);
+            let rows = text::parse_inspecting(&bytes, format, &items, &item, |body| signs.read_body(body, &items))?;
+            Ok((rows, signs))
+        };
+        blocking(parse).await.map_err(|why| format!("{place}: {why}"))
     }
 }

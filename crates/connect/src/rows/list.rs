@@ -40,6 +40,18 @@ impl RowList {
         let row = to_raw_value(row).map_err(|error| error.to_string())?;
         self.bytes += row.get().len();
         self.rows.push(row);
+        self.check_limits()
+    }
+
+    /// Adds the rows of another page.
+    pub(super) fn append(&mut self, page: RowList) -> Result<(), String> {
+        self.bytes += page.bytes;
+        self.rows.extend(page.rows);
+        self.format = page.format;
+        self.check_limits()
+    }
+
+    fn check_limits(&self) -> Result<(), String> {
         if self.rows.len() > ROWS_MAX {
             return Err(too_many_rows());
         }
@@ -133,6 +145,9 @@ mod tests {
     fn a_list_ends_at_its_limits() {
         let mut many = RowList::default();
         assert_eq!((0..).find(|row| many.push(row).is_err()), Some(ROWS_MAX));
+        many.rows.truncate(ROWS_MAX);
+        let mut pages = RowList::default();
+        assert!(pages.push(&1).is_ok() && pages.append(many).unwrap_err().contains("100000 rows"));
         let mut long = RowList { rows: Vec::new(), bytes: BYTES_MAX - 1, format: None };
         assert!(long.push(&1).is_ok() && long.push(&1).unwrap_err().contains("64 MiB"));
     }

@@ -7,6 +7,7 @@ mod http;
 mod list;
 #[cfg(feature = "mongodb")]
 mod mongodb;
+mod paging;
 mod postgres;
 mod text;
 mod yaml;

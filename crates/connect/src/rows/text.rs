@@ -13,7 +13,22 @@ use super::{ROWS_MAX, RowList, csv, elements, within, yaml};
 /// # Errors
 /// It is no list in that format, or too long.
 pub fn parse(bytes: &[u8], format: RowFormat, items: &str, item: &str) -> Result<RowList, String> {
+    parse_inspecting(bytes, format, items, item, |_| ())
+}
+
+/// The same, and `inspect` sees the whole document if the format is JSON or YAML.
+pub(super) fn parse_inspecting(
+    bytes: &[u8],
+    format: RowFormat,
+    items: &str,
+    item: &str,
+    inspect: impl FnOnce(&RawValue),
+) -> Result<RowList, String> {
     let text = decoded(bytes)?;
+    let of_document = |whole: &RawValue| {
+        inspect(whole);
+        of_array(whole, items, item)
+    };
     let no_json = |error| format!("not JSON: {error}");
     let rows = match format {
         RowFormat::Csv => csv::parse(&text),
@@ -29,9 +44,9 @@ pub fn parse(bytes: &[u8], format: RowFormat, items: &str, item: &str) -> Result
                 let cause = yaml::cause_of_error(&text, error.line()).filter(|cause| !cause.contains("tab"));
                 format!("{}; {}", no_json(error), cause.unwrap_or("`format` may be ndjson, yaml or csv"))
             };
-            of_array(serde_json::from_str(&text).map_err(hint)?, items, item)
+            of_document(serde_json::from_str(&text).map_err(hint)?)
         }
-        RowFormat::Yaml => of_array(&yaml::to_json(&text)?, items, item),
+        RowFormat::Yaml => of_document(&yaml::to_json(&text)?),
     };
     let mut rows = rows?;
     rows.format = Some(format);

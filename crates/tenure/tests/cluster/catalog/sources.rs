@@ -105,7 +105,7 @@ async fn a_web_service_gives_the_same_rows_or_none() {
         ("HTTP/1.1 302 No\r\nlocation: /\r\n\r\n".to_owned(), "redirects are not followed"),
         ("HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\n[]".to_owned(), "broke off"),
         (format!("HTTP/1.1 200 OK\r\n{ndjson}\r\n{{}}\n"), "without Content-Length"),
-        (ok("link: </2>; rel=\"next\"\r\n", &all), "one page of several"),
+        (ok("x-next-page: 2\r\n", &all), "one page of several"),
         (ok("", "<html>"), "not JSON"),
     ] {
         assert_unreadable(bed, http(answer, None).await, why);

@@ -1,0 +1,106 @@
+use hyper::header::{HeaderName, HeaderValue};
+
+use super::*;
+
+fn url() -> Url {
+    Url::parse("https://h/api/feeds?page=1").unwrap()
+}
+
+/// What follows a first page with two rows: the next URL, nothing, or an error.
+fn after(signs: &PageSigns) -> Result<Option<String>, String> {
+    match signs.next_url(&url())? {
+        Some(next) => Ok(Some(next.into())),
+        None => signs.check_is_last(2, 1).map(|()| None),
+    }
+}
+
+fn signs_of(body: &str, items: &str) -> PageSigns {
+    let mut signs = PageSigns::default();
+    signs.read_body(serde_json::from_str(body).unwrap(), items);
+    signs
+}
+
+fn with_fields(fields: &str) -> PageSigns {
+    signs_of(&format!(r#"{{"rows": [{{"next": 1}}, {{"total": 9}}], {fields}}}"#), "/rows")
+}
+
+fn with_header(name: &'static str, value: &'static str) -> PageSigns {
+    let headers = HeaderMap::from_iter([(HeaderName::from_static(name), HeaderValue::from_static(value))]);
+    PageSigns::of_headers(&headers, &url())
+}
+
+#[test]
+fn a_next_url_is_followed_wherever_services_put_it() {
+    let bodies = [
+        r#""count": 54, "next": "https://h:443/api/feeds?page=2#top""#,
+        r#""links": {"next": "?page=2", "last": "?page=9"}"#,
+        r#""_links": {"next": {"href": "/api/feeds?page=2"}}"#,
+        r#""links": [{"rel": "self", "href": "/"}, {"rel": "next", "href": "feeds?page=2"}]"#,
+        r#""@odata.nextLink": "feeds?page=2""#,
+        r#""hydra:view": {"hydra:next": "/api/feeds?page=2"}"#,
+        r#""has_more": true, "meta": {"pagination": {"links": {"next": "?page=2"}}}"#,
+    ];
+    let links = [r#"<?page=2>; rel="next""#, r#"<?page=2>; rel="last next""#, "</1>; rel=prev, <?page=2>; REL = Next"];
+    for signs in bodies.map(with_fields).into_iter().chain(links.map(|link| with_header("link", link))) {
+        assert_eq!(after(&signs), Ok(Some("https://h/api/feeds?page=2".to_owned())), "{signs:?}");
+    }
+}
+
+#[test]
+fn every_other_sign_of_more_pages_is_refused_by_name() {
+    for (signs, named) in [
+        (with_fields(r#""next": "https://other/?MARKER""#), "the field next leads to https://other,"),
+        (with_fields(r#""next": "http://h/api/feeds?page=2""#), "leads to http://h,"),
+        (with_fields(r#""next": "MARKER""#), "the field next "),
+        (with_fields(r#""next_page": 2"#), "next_page"),
+        (with_fields(r#""has_more": true"#), "has_more"),
+        (with_fields(r#""HasMore": "True""#), "HasMore"),
+        (with_fields(r#""count": 2, "nextPageToken": "MARKER""#), "nextPageToken"),
+        (with_fields(r#""LastEvaluatedKey": {"id": "MARKER"}"#), "LastEvaluatedKey"),
+        (with_fields(r#""response_metadata": {"next_cursor": "MARKER"}"#), "response_metadata.next_cursor"),
+        (with_fields(r#""paging": {"next": {"after": "MARKER"}}"#), "paging.next"),
+        (with_fields(r#""cursor": "MARKER""#), "cursor"),
+        (with_fields(r#""offset": "MARKER""#), "offset"),
+        (with_fields(r#""isLast": false"#), "isLast"),
+        (with_fields(r#""meta": {"total-pages": 2}"#), "meta.total-pages counts 2 pages"),
+        (with_fields(r#""next": null, "TOTAL_COUNT": "3""#), "TOTAL_COUNT counts 3 rows"),
+        (signs_of(r#"{"hits": {"total": {"value": 3}, "hits": []}}"#, "/hits/hits"), "hits.total counts 3"),
+        (signs_of(r#"{"has_more": true, "data": {"feeds": []}}"#, "/data/feeds"), "has_more"),
+        (with_header("x-total-count", "3"), "the header x-total-count counts 3"),
+        (with_header("x-wp-totalpages", "2"), "x-wp-totalpages"),
+        (with_header("x-next-page", "2"), "x-next-page"),
+        (with_header("content-range", "items 0-1/3"), "content-range"),
+        (with_header("link", "/2; rel=next"), "malformed"),
+    ] {
+        let error = after(&signs).expect_err(named);
+        assert!(error.contains(named) && error.contains("`exec`") && !error.contains("MARKER"), "{error}");
+    }
+}
+
+#[test]
+fn a_complete_list_is_accepted() {
+    for signs in [
+        with_fields(r#""count": 2, "next": null, "previous": "/api/feeds?page=0""#),
+        with_fields(r#""has_more": false, "cursor": "c", "next_cursor": "c", "total_pages": 1"#),
+        with_fields(r#""nextPageToken": "", "nextSyncToken": "t", "next_run_at": "soon", "offset": 0, "page": 1"#),
+        with_fields(r#""pageInfo": {"hasNextPage": false, "endCursor": "c"}, "links": {"next": {"href": null}}"#),
+        with_fields(r#""account": {"total": 99}, "last": true"#),
+        signs_of(r#"{"next": [1, 2]}"#, "/next"),
+        with_header("x-total-count", "2"),
+        with_header("x-next-page", ""),
+        with_header("content-range", "0-1/*"),
+        with_header("content-range", "bytes 0-99/100"),
+        with_header("link", "</a?x;rel=next>; rel=self"),
+        with_header("link", r#"</a>; rel="nextgen"; title="next""#),
+    ] {
+        assert_eq!(after(&signs), Ok(None), "{signs:?}");
+    }
+}
+
+#[test]
+fn the_last_page_has_to_reach_the_total_of_any_page() {
+    let mut last = with_fields(r#""count": 3, "paging": {"cursors": {"after": "c"}}"#);
+    last.keep_totals_of(with_fields(r#""count": 4"#));
+    assert_eq!(last.check_is_last(4, 2), Ok(()));
+    assert!(last.check_is_last(3, 2).unwrap_err().contains("counts 4 rows"));
+}
