@@ -7,7 +7,11 @@ use std::fmt;
 
 use serde_json::Value;
 
-use crate::{flow::Document, id::NodeName};
+use crate::{
+    catalog::{CatalogDocument, RowSource},
+    flow::Document,
+    id::NodeName,
+};
 
 /// What came into flow documents after the first release (0.1.0), and with which. A new field, or a new value
 /// of an old one, needs a line here and nothing else: the keys that lead there in the document's JSON form,
@@ -57,6 +61,7 @@ pub const LATER: &[(&str, Release)] = &[
     ("sink.*.columns.*.type.~-", Release(0, 3, 0)),
     ("sink.*.columns.*.type.~[", Release(0, 3, 0)),
     ("sink.mongodb.fields.*.date_order", Release(0, 3, 0)),
+    ("sink.mongodb.on_conflict", Release(0, 3, 0)),
     ("sink.postgres.columns.*.date_order", Release(0, 3, 0)),
     ("sink.sqlite.columns.*.date_order", Release(0, 3, 0)),
     ("source.http.response_timeout", Release(0, 3, 0)),
@@ -114,10 +119,38 @@ pub fn unread<'n>(document: &Document, nodes: impl Iterator<Item = (&'n NodeName
 
 /// Those of these nodes that know no catalogs, if there are some.
 pub fn unread_catalogs<'n>(nodes: impl Iterator<Item = (&'n NodeName, &'n str)>) -> Option<Unread> {
-    let since = Release(0, 2, 0);
+    unread_since("catalogs", Release(0, 2, 0), nodes)
+}
+
+/// The first part of a catalog that one of these nodes cannot read. Any server may become the catalog's reader. Sealed
+/// values of the template are not inspected, so pass the document with its secrets open where possible.
+pub fn unread_catalog<'n>(
+    document: &CatalogDocument,
+    nodes: impl Iterator<Item = (&'n NodeName, &'n str)>,
+) -> Option<Unread> {
+    let since = Release(0, 3, 0);
+    let older: Vec<_> = nodes.filter(|(_, version)| Release::of(version) < since).collect();
+    if older.is_empty() {
+        return None;
+    }
+    unread_catalogs(older.iter().copied()).or_else(|| {
+        let place = match &document.from {
+            RowSource::DynamoDb(from) if from.role_arn.is_some() => "from.dynamodb.role_arn",
+            _ if document.flow.uses_lower() => "`lower` in a template",
+            _ => return None,
+        };
+        unread_since(place, since, older.iter().copied())
+    })
+}
+
+fn unread_since<'n>(
+    place: &'static str,
+    since: Release,
+    nodes: impl Iterator<Item = (&'n NodeName, &'n str)>,
+) -> Option<Unread> {
     let older = nodes.filter(|(_, version)| Release::of(version) < since);
     let nodes: Vec<_> = older.map(|(node, version)| (node.clone(), version.to_owned())).collect();
-    (!nodes.is_empty()).then_some(Unread { place: "catalogs", since, nodes })
+    (!nodes.is_empty()).then_some(Unread { place, since, nodes })
 }
 
 /// The release that can read all of the document; the default if every one can that is not older than `known`.
@@ -217,6 +250,21 @@ mod tests {
             assert!(refused(&document, &["0.2.0"]).is_some() && refused(&document, &["0.3.0"]).is_none(), "{column}");
         }
         assert_eq!(refused(&sqlite(json!({ "columns": { "d": { "at": "/d", "type": "text" } } })), &["0.2.0"]), None);
+    }
+
+    #[test]
+    fn a_catalog_with_a_role_or_lower_waits_for_release_0_3_0() {
+        let node = NodeName::new("n1").unwrap();
+        let unread = |role: Option<&str>, label: &str, version: &str| {
+            let from = json!({ "dynamodb": { "table": "t", "role_arn": role } });
+            let catalog = json!({ "catalog": "c", "from": from, "flow": { "labels": { "l": label } } });
+            unread_catalog(&serde_json::from_value(catalog).unwrap(), [(&node, version)].into_iter()).map(|it| it.place)
+        };
+        assert_eq!(unread(Some("arn"), "${a}", "0.2.0"), Some("from.dynamodb.role_arn"));
+        assert_eq!(unread(None, "${lower(a)}", "0.2.0"), Some("`lower` in a template"));
+        assert_eq!(unread(None, "$${lower(a)}", "0.2.0"), None);
+        assert_eq!(unread(None, "${a}", "0.1.0"), Some("catalogs"));
+        assert_eq!(unread(Some("arn"), "${lower(a)}", "0.3.0"), None);
     }
 
     #[test]

@@ -92,7 +92,7 @@ impl Judge {
         let allows = |answers: &[Answer]| {
             let lacking: Vec<&Answer> = answers.iter().rev().take_while(|answer| answer.lacks.contains(id)).collect();
             // A tenth for the reader's clock.
-            matches!(lacking[..], [last, _, .., first] if now.since(first.at) >= self.after * 9 / 10 && (is_approved || !last.is_empty))
+            matches!(lacking[..], [last, _, .., first] if now.since(first.at) >= self.after * 9 / 10 && (is_approved || !last.needs_approval))
         };
         let is_due = (0..=LATE_BY).any(|late| allows(&answers[..answers.len().saturating_sub(late)]));
         require(is_due, rule, || format!("{id} was removed, and no reads of {reader} allow that"))?;

@@ -43,9 +43,11 @@ pub(super) enum Manner {
     HalfBad,
     /// The first row has no id.
     Nameless,
+    /// The first row's id ends in a space, and a new customer brings thirty rows with invalid ids.
+    InvalidIds,
     /// The first row comes twice, and one row has the id of a flow that a person wrote.
     Clashes,
-    /// Nobody listens where the rows point.
+    /// Nobody listens where the rows point, except for the last row.
     WrongPort,
 }
 
@@ -61,7 +63,8 @@ pub(super) struct Answer {
     pub(super) at: Time,
     /// The flows that it shows to have no row.
     pub(super) lacks: BTreeSet<FlowId>,
-    pub(super) is_empty: bool,
+    /// The list is empty, or a row has no id.
+    pub(super) needs_approval: bool,
 }
 
 /// See the module's head.
@@ -100,13 +103,19 @@ impl List {
                     .for_each(|(row, port)| *row = poisoned(&row["n"], port));
             }
             Manner::Nameless => rows[0]["n"] = Value::Null,
+            Manner::InvalidIds => {
+                rows[0]["n"] = json!(format!("{} ", rows[0]["n"]));
+                rows.extend((0..30).map(|n| poisoned(&json!(format!("X{n}")), Some(1))));
+            }
             Manner::Clashes => rows.extend([poisoned(&rows[0]["n"], Some(1)), poisoned(&json!("000"), Some(1))]),
-            Manner::WrongPort => rows.iter_mut().for_each(|row| row["port"] = json!(2)),
+            Manner::WrongPort => rows.iter_mut().rev().skip(1).for_each(|row| row["port"] = json!(2)),
         }
         if self.manner != Manner::HalfBad {
-            let has: BTreeSet<u64> = rows.iter().filter_map(|row| row["n"].as_u64()).collect();
-            let lacks = FEEDS.filter(|n| self.manner != Manner::Nameless && !has.contains(n)).map(flow_id).collect();
-            self.answers.entry(to.clone()).or_default().push(Answer { at, lacks, is_empty: rows.is_empty() });
+            let feed = |n: &Value| n.as_u64().or_else(|| n.as_str()?.trim().parse().ok());
+            let has: BTreeSet<u64> = rows.iter().filter_map(|row| feed(&row["n"])).collect();
+            let lacks = FEEDS.filter(|n| !has.contains(n)).map(flow_id).collect();
+            let needs_approval = rows.is_empty() || self.manner == Manner::Nameless;
+            self.answers.entry(to.clone()).or_default().push(Answer { at, lacks, needs_approval });
         }
         let mut list = RowList::default();
         rows.iter().try_for_each(|row| list.push(row))?;

@@ -5,6 +5,7 @@ mod judge;
 pub mod list;
 
 use std::{
+    ops::Range,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -38,7 +39,7 @@ use crate::{
 };
 
 /// These have a catalog.
-pub const SEEDS: std::ops::Range<u64> = 1_000_000..2_000_000;
+pub const SEEDS: Range<u64> = 1_000_000..2_000_000;
 
 /// People look at the catalog so often, and the flows follow a truthful list within so many looks: a read that stalls
 /// takes a minute, and so does telling of a failed wave; then come five waves.
@@ -136,7 +137,9 @@ impl Scenario {
                 let told = server.read_model.snapshot().catalog_status(&name).map(|(status, _)| status.clone());
                 let Some(status) = told else { return };
                 status.held_removals.iter().for_each(|held| lock(&judge).approve(&held.flows));
-                for held in status.held_removals.into_iter().chain(status.failed_wave) {
+                for held in
+                    status.held_removals.into_iter().chain(status.failed_wave).chain(status.earlier_failed_waves)
+                {
                     drop(server.change_catalog(name.clone(), CatalogChange::Approve(held.digest)).await);
                 }
             });
@@ -154,7 +157,7 @@ impl Scenario {
             }
             pass(LOOK_EVERY);
         }
-        self.cluster.look_at_all(|server| self.judge_rows(server));
+        self.cluster.look_at_all(|server| self.judge_rows(server, FEEDS));
 
         let commits = lock(&self.judge).commits;
         self.answers(Manner::TwoBad);
@@ -162,10 +165,23 @@ impl Scenario {
         if lock(&self.judge).commits != commits {
             self.accuse("at_rest_nothing_is_written", "the catalog commits, and no good row has changed".to_owned());
         }
-        self.cluster.look_at_all(|server| self.judge_rows(server));
+        self.cluster.look_at_all(|server| self.judge_rows(server, FEEDS));
 
-        self.answers(Manner::WrongPort);
+        // One customer's rows hold up neither changes nor removals. With a smaller share, a removal might need approval.
+        self.answers(Manner::InvalidIds);
+        lock(&self.list).rows.values_mut().skip(1).for_each(|row| row.label += 1);
+        if self.document.removals.most.of(100) == 100 {
+            lock(&self.list).rows.pop_last();
+        }
         pass(WATCHED);
+        self.cluster.look_at_all(|server| self.judge_rows(server, FEEDS));
+
+        // The wave with the wrong port fails, and the last row's new key has to arrive all the same.
+        self.answers(Manner::WrongPort);
+        let last = *lock(&self.list).rows.keys().next_back().expect("rows are left");
+        lock(&self.list).rows.entry(last).or_default().key += 1;
+        pass(WATCHED);
+        self.cluster.look_at_all(|server| self.judge_rows(server, last..last + 1));
         let office = self.cluster.look(|server| server.read_model.snapshot().records().office.clone()).flatten();
         let reader = (0..self.cluster.len())
             .find(|it| office.as_ref().is_some_and(|office| office.value.node == self.cluster.name(*it)));
@@ -188,10 +204,10 @@ impl Scenario {
         found.unwrap_or_default()
     }
 
-    fn judge_rows(&self, server: &ServerBackend) {
+    fn judge_rows(&self, server: &ServerBackend, feeds: Range<u64>) {
         let (snapshot, rows) = (server.read_model.snapshot(), lock(&self.list).rows.clone());
         let keyring = snapshot.records().sealing.as_ref().and_then(|keys| WrappingKeys::NONE.open(&keys.value));
-        for feed in FEEDS {
+        for feed in feeds {
             let id = flow_id(feed);
             let is = snapshot.flow(server.now(), &id).map(|flow| {
                 let mut document = flow.record.value.document.clone();

@@ -39,7 +39,8 @@ pub struct CatalogDocument {
     /// Take over flows that are there already and belong to no catalog.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub adopt: bool,
-    /// A flow document whose values may hold `${column}`, `${/pointer/into/it}` and `${column|default}`.
+    /// A flow document whose values may hold `${column}`, `${/pointer/into/it}`, `${lower(column)}` and
+    /// `${column|default}`.
     #[schemars(with = "BTreeMap<String, serde_json::Value>")]
     pub flow: TemplateValue,
 }
@@ -88,6 +89,9 @@ pub struct DynamoDbRows {
     /// Another URL than that of AWS.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub endpoint: Option<String>,
+    /// The ARN of an IAM role to assume, for example to read a table in another account.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub role_arn: Option<String>,
 }
 
 /// Documents of MongoDB.
@@ -104,7 +108,7 @@ pub struct MongoDbRows {
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct HttpRows {
-    /// `http://` or `https://`. One GET answers the whole list.
+    /// `http://` or `https://`. Links to further pages are followed within the same origin.
     pub url: String,
     /// Sent as `Authorization: Bearer`.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -13,6 +13,21 @@ pub struct BadRow {
     pub flow: Option<FlowId>,
     /// What is wrong, for people.
     pub why: String,
+    /// If the row's id is filled in but invalid: that id, trimmed and in lower case. `flow` is none then.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub invalid_id: Option<String>,
+}
+
+impl BadRow {
+    /// A bad row with a valid id.
+    pub fn of(flow: FlowId, why: String) -> BadRow {
+        BadRow { flow: Some(flow), why, invalid_id: None }
+    }
+
+    /// True if the row has no id at all, so that it could be the row of any flow.
+    pub fn lacks_id(&self) -> bool {
+        self.flow.is_none() && self.invalid_id.is_none()
+    }
 }
 
 /// A row that release 0.2.0 read differently.
@@ -35,6 +50,8 @@ pub struct Listing {
     pub(super) bad: Vec<BadRow>,
     /// The flows of bad rows.
     pub(super) spoiled: BTreeSet<FlowId>,
+    /// The flows that rows with an invalid id resemble. They do not count as missing.
+    pub(super) resembled: BTreeSet<FlowId>,
     formers: Vec<FormerReading>,
     /// What a person should know about the rows as a whole.
     pub notices: Vec<String>,
@@ -43,7 +60,7 @@ pub struct Listing {
 impl Listing {
     /// Takes in a row. Of several with one id none counts: their order is by chance.
     pub fn add(&mut self, row: Result<Document, BadRow>) {
-        let twice = |id: &FlowId| BadRow { flow: Some(id.clone()), why: "another row has the same id".to_owned() };
+        let twice = |id: &FlowId| BadRow::of(id.clone(), "another row has the same id".to_owned());
         let bad = match row {
             Ok(document) if self.has(&document.id) => twice(&document.id),
             Ok(document) => return drop(self.good.insert(document.id.clone(), Box::new(document))),
@@ -53,6 +70,7 @@ impl Listing {
             self.bad.extend(self.good.remove(id).map(|_| twice(id)));
             self.spoiled.insert(id.clone());
         }
+        self.resembled.extend(bad.invalid_id.as_deref().and_then(|id| FlowId::new(id).ok()));
         self.bad.push(bad);
     }
 

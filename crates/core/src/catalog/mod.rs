@@ -8,7 +8,9 @@
 //! A source may answer wrongly, so nothing that it says is carried out on all flows at once.
 
 mod document;
+mod fields;
 mod listing;
+mod placeholder;
 pub mod reconciler;
 mod record;
 mod removals;
@@ -21,7 +23,9 @@ pub use document::{
     CatalogDocument, DynamoDbRows, ExecRows, FileRows, HttpRows, MongoDbRows, Percent, PostgresRows, RemovalPolicy,
     RowFormat, RowSource,
 };
+pub use fields::ChangedFields;
 pub use listing::{BadRow, Listing};
+pub use placeholder::TemplatePiece;
 pub use record::{Catalog, CatalogSync, ListDigest, Owner, Wave};
 pub use status::{CatalogStatus, HeldFlows};
 pub use survey::Survey;

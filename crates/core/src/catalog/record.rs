@@ -4,7 +4,7 @@ use std::{fmt, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 
-use super::CatalogDocument;
+use super::{CatalogDocument, ChangedFields};
 use crate::{
     id::{CatalogName, FlowId, Revision},
     moment::Dice,
@@ -41,6 +41,18 @@ pub struct CatalogSync {
     pub wave: Option<Wave>,
     /// Rises when a person asks for a read.
     pub asked: u64,
+    /// Earlier waves that failed, oldest first. Each holds the changes that touch one of its fields.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub parked: Vec<Wave>,
+}
+
+impl CatalogSync {
+    /// Ends the wave with that digest, so that the changes that it holds go on. False if there is no such wave.
+    pub fn approve_wave(&mut self, digest: ListDigest) -> bool {
+        let before = self.parked.len();
+        self.parked.retain(|wave| wave.digest() != digest);
+        self.wave.take_if(|wave| wave.digest() == digest).is_some() || self.parked.len() < before
+    }
 }
 
 /// Running flows that are changed together.
@@ -50,6 +62,9 @@ pub struct Wave {
     pub flows: Vec<FlowId>,
     /// When it was decided. A wave takes several commits: a flow whose record is not later still has its turn.
     pub since: Revision,
+    /// The fields that it changes in their documents.
+    #[serde(default, skip_serializing_if = "ChangedFields::is_unknown")]
+    pub fields: ChangedFields,
 }
 
 /// Names a set of flows: the sum of their ids' hashes.

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{BadRow, ListDigest};
+use super::{BadRow, ChangedFields, ListDigest};
 use crate::id::{CatalogName, FlowId, Revision};
 
 /// So many bad rows and held flows are named.
@@ -40,8 +40,14 @@ pub struct CatalogStatus {
     pub missing: usize,
     /// Removals that wait for a person.
     pub held_removals: Option<HeldFlows>,
-    /// The flows of the last wave that do not run, and so hold further changes.
+    /// The flows that do not run, of the newest wave that holds changes.
     pub failed_wave: Option<HeldFlows>,
+    /// The same for the other waves that hold changes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub earlier_failed_waves: Vec<HeldFlows>,
+    /// How many changes these waves hold. Release 0.2.0 does not report it: there, a failed wave holds all changes.
+    #[serde(default)]
+    pub held_changes: Option<usize>,
 }
 
 /// Flows that a person has to look at.
@@ -53,10 +59,14 @@ pub struct HeldFlows {
     pub flows: Vec<FlowId>,
     /// What the person approves.
     pub digest: ListDigest,
+    /// For a failed wave, the fields whose changes it holds.
+    #[serde(default, skip_serializing_if = "ChangedFields::is_unknown")]
+    pub fields: ChangedFields,
 }
 
 impl HeldFlows {
     pub(super) fn new(flows: &[FlowId], digest: ListDigest) -> HeldFlows {
-        HeldFlows { count: flows.len(), flows: flows.iter().take(NAMED_MAX).cloned().collect(), digest }
+        let named = flows.iter().take(NAMED_MAX).cloned().collect();
+        HeldFlows { count: flows.len(), flows: named, digest, fields: ChangedFields::default() }
     }
 }

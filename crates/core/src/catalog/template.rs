@@ -3,6 +3,7 @@
 use indexmap::IndexMap;
 use serde::{Deserialize, Serialize};
 
+use super::TemplatePiece;
 use crate::flow::spec::{HasSecrets, Sealed, Secret, Value};
 
 /// Where a flow document has secrets; `*` is any key.
@@ -30,6 +31,31 @@ impl TemplateValue {
     /// What a mapping has under that key.
     pub fn get(&self, key: &str) -> Option<&TemplateValue> {
         if let TemplateValue::Map(entries) = self { entries.get(key) } else { None }
+    }
+
+    /// True if a value that is not sealed uses `${lower(..)}`.
+    pub fn uses_lower(&self) -> bool {
+        match self {
+            TemplateValue::Scalar(_) => self.pieces().is_some_and(|all| all.iter().any(TemplatePiece::is_lowered)),
+            TemplateValue::List(items) => items.iter().any(TemplateValue::uses_lower),
+            TemplateValue::Map(entries) => entries.values().any(TemplateValue::uses_lower),
+        }
+    }
+
+    /// True if every row that has a valid id under the `former` template gets the same id from this one. A valid id is
+    /// in lower case already, so `lower(..)` may be added, but not removed.
+    pub fn keeps_ids_of(&self, former: &TemplateValue) -> bool {
+        let pieces = |template: &TemplateValue| template.get("id")?.pieces();
+        match (pieces(former), pieces(self)) {
+            (Some(old), Some(new)) => {
+                old.len() == new.len() && old.iter().zip(&new).all(|(old, new)| old == new || old.lowered() == *new)
+            }
+            _ => former.get("id") == self.get("id"),
+        }
+    }
+
+    fn pieces(&self) -> Option<Vec<TemplatePiece>> {
+        if let TemplateValue::Scalar(Value::Text(text)) = self { TemplatePiece::parse(text).ok() } else { None }
     }
 
     fn change_at(&mut self, place: &[&str], change: &mut dyn FnMut(&mut Secret)) {
@@ -65,6 +91,22 @@ impl HasSecrets for TemplateValue {
 mod tests {
     use super::*;
     use crate::flow::Document;
+
+    #[test]
+    fn lower_may_be_added_to_an_id_and_nothing_else_may_change() {
+        let with_id = |id: &str| serde_json::from_value::<TemplateValue>(serde_json::json!({ "id": id })).unwrap();
+        for (old, new, is_kept) in [
+            ("c.${a}.${b|x}", "c.${lower(a)}.${lower(b)|x}", true),
+            ("c.${lower(a)}", "c.${lower(a)}", true),
+            ("c.${lower(a)}", "c.${a}", false),
+            ("c.${a}", "c.${lower(b)}", false),
+            ("c.${a}", "d.${lower(a)}", false),
+            ("c.${a}", "c.${lower(a)}.x", false),
+            ("c.${a|x}", "c.${lower(a)|y}", false),
+        ] {
+            assert_eq!(with_id(new).keeps_ids_of(&with_id(old)), is_kept, "{old} to {new}");
+        }
+    }
 
     #[test]
     fn a_template_has_its_secrets_where_a_flow_has_them() {

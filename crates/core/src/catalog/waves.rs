@@ -2,15 +2,17 @@
 
 use std::time::Duration;
 
-use super::{FEW, Wave};
+use super::{FEW, ListDigest, Wave};
 use crate::{
     flow::{Document, FlowCondition, health::STEADY, promise::stops_on_lease_loss, reason::Code},
     id::{FlowId, Revision},
     record::Desired,
 };
 
-const FIRST: usize = 4;
+pub(super) const FIRST: usize = 4;
 const LARGEST: usize = 256;
+/// At most so many failed waves are parked. One more holds all changes.
+pub(super) const MAX_PARKED: usize = 8;
 /// A wave is judged so long after its last change: until then "running" may be the word from before.
 pub(super) const JUDGED_AFTER: Duration = Duration::from_secs(10);
 /// A wave that has not gone well after so long is told to people.
@@ -59,18 +61,46 @@ pub(super) fn interrupts(old: &Document, new: &Document) -> bool {
         || old.placement.require != new.placement.require
 }
 
+/// How a wave has gone.
+pub(super) enum WaveOutcome {
+    /// Enough of its flows run.
+    Succeeded,
+    /// Too many do not run. These are the ones that the catalog still has.
+    Failed(Vec<FlowId>),
+    /// It holds nothing, and proves nothing either, because flows of it are gone.
+    Ended,
+}
+
 impl Wave {
-    /// Its flows that do not run, if they are too many for another wave to follow. One that was stopped or removed
-    /// meanwhile is among them: else that would let the next wave go.
-    pub(super) fn failed(&self, activity: &dyn Fn(&FlowId) -> Activity) -> Option<Vec<FlowId>> {
-        let down: Vec<FlowId> = self.flows.iter().filter(|id| activity(id) != Activity::Steady).cloned().collect();
-        (down.len() > FEW && down.len() * 4 > self.flows.len()).then_some(down)
+    /// Names the wave for an approval.
+    pub(super) fn digest(&self) -> ListDigest {
+        ListDigest::of(&self.flows)
+    }
+
+    /// A flow that was stopped or removed counts as not running, or else stopping one broken flow would release the next
+    /// wave. The wave ends once all flows that do not run are gone.
+    pub(super) fn outcome(
+        &self,
+        activity: &dyn Fn(&FlowId) -> Activity,
+        is_kept: impl Fn(&FlowId) -> bool,
+    ) -> WaveOutcome {
+        let gone = self.flows.iter().filter(|id| !is_kept(id)).count();
+        let is_down = |id: &&FlowId| is_kept(id) && activity(id) != Activity::Steady;
+        let down: Vec<FlowId> = self.flows.iter().filter(is_down).cloned().collect();
+        let lost = down.len() + gone;
+        if !down.is_empty() && lost > FEW && lost * 4 > self.flows.len() {
+            WaveOutcome::Failed(down)
+        } else if gone > 0 {
+            WaveOutcome::Ended
+        } else {
+            WaveOutcome::Succeeded
+        }
     }
 }
 
 /// How many flows the wave after that one has. A catalog that was changed since begins small again.
-pub(super) fn size_after(last: Option<&Wave>, catalog: Revision) -> usize {
-    last.filter(|wave| wave.since >= catalog).map_or(FIRST, |wave| (wave.flows.len() * 2).clamp(FIRST, LARGEST))
+pub(super) fn size_after(last: &Wave, catalog: Revision) -> usize {
+    if last.since >= catalog { (last.flows.len() * 2).clamp(FIRST, LARGEST) } else { FIRST }
 }
 
 #[cfg(test)]

@@ -30,7 +30,7 @@ pub(super) struct RemoveQuery {
 #[derive(Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Approval {
-    /// The `digest` of the catalog's `removals`, or of its `failed_wave`.
+    /// The `digest` of the catalog's `removals`, of its `failed_wave`, or of one of its `earlier_failed_waves`.
     digest: String,
 }
 

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::value::RawValue;
 use tenure_core::{
-    catalog::{BadRow, CatalogDocument, TemplateValue},
+    catalog::{BadRow, CatalogDocument, TemplatePiece, TemplateValue},
     flow::{
         Document,
         spec::{self, SpecProblem, Values},
@@ -21,7 +21,7 @@ use tenure_core::{
 use self::{
     place::Place,
     row::{Row, is_within},
-    slot::{Piece, Slot},
+    slot::Slot,
 };
 use super::{
     checked, diagnosis,
@@ -105,19 +105,32 @@ impl Template {
         let notice = |column| {
             format!("no row has a value for the column {column}; check its spelling, and the names of the columns")
         };
-        absent(columns, rows).into_iter().take(NOTICES_MAX).map(notice).collect()
+        let has_no_stand_in = |column: &&str| {
+            let stand_in = slot::column_named_lower(column);
+            !self.lowers(column) || !absent(BTreeSet::from([stand_in.as_str()]), rows).is_empty()
+        };
+        absent(columns, rows).into_iter().filter(has_no_stand_in).take(NOTICES_MAX).map(notice).collect()
     }
 
     /// The flow of the row with that number; none if `where` leaves the row out.
     pub fn fill(&self, number: usize, json: &RawValue) -> Option<Result<Document, BadRow>> {
         let row = Row::of(json);
         let filled = row.as_ref().ok_or_else(|| "it has no columns".to_owned()).and_then(|row| self.flow(row));
-        let bad = |why: String| {
-            let flow = row.and_then(|row| FlowId::new(&self.id()?.fill(Some(&row)).ok()??).ok());
-            let why = &why[..why.floor_char_boundary(WHY_MAX)];
-            BadRow { why: if flow.is_some() { why.to_owned() } else { format!("row {number}: {why}") }, flow }
-        };
-        filled.map_err(bad).transpose()
+        filled.map_err(|why| self.bad_row(number, json, &why)).transpose()
+    }
+
+    fn bad_row(&self, number: usize, json: &RawValue, why: &str) -> BadRow {
+        let shortened = |text: &str| text[..text.floor_char_boundary(WHY_MAX)].to_owned();
+        let mut bad = BadRow { flow: None, why: format!("row {number}: {}", shortened(why)), invalid_id: None };
+        let Some((id, row)) = self.id().zip(Row::of(json)) else { return bad };
+        if let Some(flow) = id.fill(Some(&row)).ok().flatten().and_then(|id| FlowId::new(&id).ok()) {
+            return BadRow::of(flow, shortened(why));
+        }
+        bad.invalid_id = id.normalised(&row).map(|id| shortened(&id));
+        if let Some(column) = id.column_with_capitals(&row) {
+            bad.why = format!("{}; to accept capital letters, write ${{lower({column})}} in flow.id", bad.why);
+        }
+        bad
     }
 
     fn flow(&self, row: &Row<'_>) -> Result<Option<Document>, String> {
@@ -189,6 +202,12 @@ impl Template {
         })
     }
 
+    /// True if the template has `${lower(column)}`.
+    fn lowers(&self, column: &str) -> bool {
+        let mut pieces = self.slots().flat_map(|(_, slot)| &slot.pieces);
+        pieces.any(|piece| matches!(piece, TemplatePiece::Column { name, is_lowered: true, .. } if name == column))
+    }
+
     fn id(&self) -> Option<&Slot> {
         self.slots().map(|(_, slot)| slot).find(|slot| slot.place == Place::Id)
     }
@@ -231,7 +250,7 @@ fn absent<'c>(mut columns: BTreeSet<&'c str>, rows: &[Box<RawValue>]) -> BTreeSe
 
 fn shape_of(scalar: &spec::Value, path: &[&str], secrets: &[String]) -> Result<Shape, String> {
     let pieces = match scalar {
-        spec::Value::Text(text) => slot::pieces(text)?,
+        spec::Value::Text(text) => TemplatePiece::parse(text)?,
         spec::Value::Null => return Ok(Shape::Fixed(Value::Null)),
         spec::Value::Bool(truth) => return Ok(Shape::Fixed(Value::Bool(*truth))),
         spec::Value::Number(number) => {
@@ -239,7 +258,7 @@ fn shape_of(scalar: &spec::Value, path: &[&str], secrets: &[String]) -> Result<S
             return Ok(Shape::Fixed(whole.or(number.as_f64().map(Value::Float)).unwrap_or(Value::Null)));
         }
     };
-    if let [Piece::Text(text)] = pieces.as_slice() {
+    if let [TemplatePiece::Text(text)] = pieces.as_slice() {
         return Ok(Shape::Fixed(Value::Text(text.clone())));
     }
     let place = Place::of(path)?;

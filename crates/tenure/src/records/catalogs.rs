@@ -6,7 +6,7 @@ use tenure_core::{
     flow::Document,
     id::{CatalogName, FlowId},
     record::Flow,
-    release::{unread, unread_catalogs},
+    release::{unread, unread_catalog},
 };
 use tenure_store::Txn;
 
@@ -18,7 +18,7 @@ use crate::api::backend::{ApplyEffect, Refusal};
 
 /// What applying a catalog to what is there does, and the commit that does it.
 pub fn applied(state: &ClusterState, document: &CatalogDocument) -> Result<(ApplyEffect, Txn), Refusal> {
-    if let Some(unread) = unread_catalogs(state.versions()) {
+    if let Some(unread) = unread_catalog(document, state.versions()) {
         return Err(Refusal::OlderNode(unread));
     }
     let name = &document.catalog;
@@ -32,7 +32,7 @@ pub fn applied(state: &ClusterState, document: &CatalogDocument) -> Result<(Appl
         Some(there) if there.forget => {
             Err(Refusal::NotNow(format!("{name} is being removed; apply it again when it is gone")))
         }
-        Some(there) if there.document.flow.get("id") != document.flow.get("id") => Err(Refusal::Invalid(format!(
+        Some(there) if !document.flow.keeps_ids_of(&there.document.flow) => Err(Refusal::Invalid(format!(
             "flow.id of {name} cannot be changed: positions hang on ids, so every feed would begin anew. If that is \
              meant, remove the catalog with its flows first"
         ))),
@@ -73,7 +73,7 @@ pub fn commit(state: &ClusterState, commit: &CatalogCommit) -> Result<Txn, BadRo
     let seen = |id: &FlowId| state.flows.get(id).map(|there| FlowAsRead::within(state, id, there));
     let mut write = |id: &FlowId, flow: Flow| join(&mut txn, &requests::put_flow(id, seen(id).map(|it| it.at), &flow));
     for document in put {
-        let bad = |refusal: Refusal| BadRow { flow: Some(document.id.clone()), why: refusal.to_string() };
+        let bad = |refusal: Refusal| BadRow::of(document.id.clone(), refusal.to_string());
         let flow = with_document(state, seen(&document.id), document).map_err(bad)?;
         write(&document.id, Flow { owner: Some(owner.clone()), ..flow });
     }

@@ -64,7 +64,10 @@ async fn read(server: &ServerBackend, reader: ReaderId, catalog: Arc<Catalog>) -
         // A cluster without secrets gets no keys.
         let has_secrets = !document.secrets.is_empty() || document.has_secret(Secret::is_sealed);
         let keyring = if has_secrets { server.keys.for_sealing().await } else { Ok(Keyring::random()) };
-        server.lister.list(document.clone(), &keyring.map_err(|refusal| refusal.to_string())?).await
+        let (keyring, mut opened) = (keyring.map_err(|refusal| refusal.to_string())?, document.clone());
+        keyring.open(&mut opened);
+        server.check_nodes_can_read(&opened).map_err(|refusal| refusal.to_string())?;
+        server.lister.list(opened, &keyring).await
     };
     Input::Read(reader, listed.await)
 }
@@ -80,7 +83,7 @@ fn commit<'s>(
     let (catalog, removed) = (decided.owner.catalog.clone(), decided.remove.clone());
     Box::pin(async move {
         let answer = match txn {
-            Ok(txn) => server.world.within(PATIENCE, server.store.commit(txn)).await,
+            Ok(txn) => server.world.within(server.store.scale_timeout(PATIENCE), server.store.commit(txn)).await,
             Err(row) => return Input::Unwritable(reader, row),
         };
         let answer = answer.map_or(BatchResult::Unknown, plans::answer);

@@ -1,14 +1,14 @@
-//! What a catalog's next commit is: new flows first, then changes, then removals.
+//! What a catalog's next commit is: new flows first, then flows from other catalogs, then changes, then removals.
 
 use serde::Serialize;
 
-use super::{CatalogCase, CatalogCommit, reader::Reader};
+use super::{CatalogCase, CatalogCommit, hand_over::are_claims_unknown, reader::Reader, rollout::has_turn};
 use crate::{
     catalog::{
         Activity, CatalogSync, Wave,
         removals::{self, HOUR},
         survey::{foreign, is_kept_by},
-        waves::{self, JUDGED_AFTER, interrupts},
+        waves::interrupts,
     },
     cluster_state::ClusterState,
     flow::Document,
@@ -27,16 +27,20 @@ impl Reader {
             return Some(self.wind_up(case));
         }
         // What an earlier read asked for may be untrue by now.
-        self.read_at.filter(|_| self.error.is_none())?;
+        if !self.is_current() {
+            return None;
+        }
         let (state, mut sync) = (case.known.state, case.sync.clone());
         let mut put = self.creations(state);
+        if put.is_empty() {
+            put = writable(state, self.released(case));
+        }
         if put.is_empty() {
             put = self.changes(case, &mut sync);
         }
         let mut remove = Vec::new();
-        if put.is_empty() {
+        if put.is_empty() && !are_claims_unknown(case) {
             self.shift_hours(case, &mut sync);
-            self.removals.retain(|id| state.flows.get(id).is_some_and(|flow| is_kept_by(&flow.value, &self.owner)));
             let policy = case.catalog.value.document.removals;
             remove = self.removals.next(&mut sync, policy, |due| removable(state, due.iter()).len());
         }
@@ -97,26 +101,6 @@ impl Reader {
         is_due.then_some(new)
     }
 
-    /// Replaces a wave that has gone well by the next one, or by none.
-    fn next_wave(&mut self, case: CatalogCase<'_>, sync: &mut CatalogSync) {
-        let CatalogCase { now, known, catalog, .. } = case;
-        if let Some(wave) = &sync.wave {
-            let is_written =
-                !wave.flows.iter().any(|id| self.survey.changed.contains_key(id) && has_turn(case, wave, id));
-            self.wave_at = is_written.then(|| self.wave_at.unwrap_or(now));
-            if self.wave_at.is_none_or(|at| now.since(at) < JUDGED_AFTER) || wave.failed(known.activity).is_some() {
-                return;
-            }
-        }
-        self.wave_at = None;
-        let waiting = self.survey.changed.values().filter(|document| {
-            self.due(case, None, document).is_none() && (known.activity)(&document.id) == Activity::Steady
-        });
-        let size = waves::size_after(sync.wave.as_ref(), catalog.modified);
-        let flows: Vec<FlowId> = waiting.take(size).map(|document| document.id.clone()).collect();
-        sync.wave = (!flows.is_empty()).then_some(Wave { flows, since: known.at });
-    }
-
     fn shift_hours(&mut self, CatalogCase { now, catalog, .. }: CatalogCase<'_>, sync: &mut CatalogSync) {
         if sync.removed.is_empty() || now.since(self.hour_at) >= HOUR {
             // What is held waits for a person, and not for earlier removals to be forgotten.
@@ -126,12 +110,6 @@ impl Reader {
             self.hour_at = now;
         }
     }
-}
-
-/// True for a flow of the wave that is not written yet. What was decided for one template does not hold for the next.
-fn has_turn(case: CatalogCase<'_>, wave: &Wave, id: &FlowId) -> bool {
-    let is_unwritten = || case.known.state.flows.get(id).is_some_and(|flow| flow.modified <= wave.since);
-    wave.since >= case.catalog.modified && wave.flows.binary_search(id).is_ok() && is_unwritten()
 }
 
 /// The first of these documents, as many as fit into a commit. A record may keep its former document, too.

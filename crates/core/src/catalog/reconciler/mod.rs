@@ -5,7 +5,9 @@
 //! there is no list of pending writes to lose: what a successor needs is in [`CatalogSync`].
 
 mod decide;
+mod hand_over;
 mod reader;
+mod rollout;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -93,6 +95,8 @@ struct CatalogCase<'a> {
     known: Knowledge<'a>,
     catalog: &'a Stored<Arc<Catalog>>,
     sync: &'a CatalogSync,
+    /// The readers of all other catalogs.
+    others: &'a BTreeMap<CatalogName, Reader>,
 }
 
 impl Reconciler {
@@ -118,14 +122,19 @@ impl Reconciler {
         self.readers.retain(|name, reader| {
             reader.office == office && catalogs.get(name).is_some_and(|catalog| catalog.modified == reader.generation)
         });
-        let mut effects = Vec::new();
-        for (name, catalog) in catalogs {
-            let Some(sync) = known.state.syncs.get(name) else { continue };
-            let reader = self.readers.entry(name.clone()).or_insert_with(|| {
+        let synced = || catalogs.iter().filter_map(|(name, it)| Some((name, it, known.state.syncs.get(name)?)));
+        for (name, catalog, _) in synced() {
+            self.readers.entry(name.clone()).or_insert_with(|| {
                 self.begun += 1;
                 Reader::new(ReaderId(self.begun), now, office, catalog)
             });
-            reader.step(CatalogCase { now, known, catalog, sync: &sync.value }, &mut effects);
+        }
+        let mut effects = Vec::new();
+        for (name, catalog, sync) in synced() {
+            // The reader is taken out for its step, so that it can see the others.
+            let Some(mut reader) = self.readers.remove(name) else { continue };
+            reader.step(CatalogCase { now, known, catalog, sync: &sync.value, others: &self.readers }, &mut effects);
+            self.readers.insert(name.clone(), reader);
         }
         effects
     }

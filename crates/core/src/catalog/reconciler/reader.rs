@@ -1,18 +1,18 @@
 //! One catalog under one office: when it is read, which read counts, and what is told of it.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use super::{CatalogCase, Effect, Input, ReaderId};
 use crate::{
     catalog::{
-        BadRow, Catalog, CatalogStatus, HeldFlows, ListDigest, Listing, Owner, Survey, document::EVERY_MIN,
-        removals::Removals, status::NAMED_MAX, waves::TOLD_AFTER,
+        BadRow, Catalog, CatalogStatus, Listing, Owner, Survey, document::EVERY_MIN, removals::Removals,
+        status::NAMED_MAX,
     },
     cluster_state::Stored,
     coordinator::{BatchResult, Office},
     id::Revision,
     moment::Moment,
-    release::unread_catalogs,
+    release::unread_catalog,
 };
 
 /// The pause after a commit that did not happen, or perhaps not.
@@ -35,8 +35,12 @@ pub(super) struct Reader {
     pub(super) read_at: Option<Moment>,
     /// Since when this reader has seen the last wave written.
     pub(super) wave_at: Option<Moment>,
+    /// The same for each parked wave, by the revision at which it was decided.
+    pub(super) parked_at: BTreeMap<Revision, Moment>,
     /// When the present hour of removals began.
     pub(super) hour_at: Moment,
+    /// The catalog is being removed with its flows, and is not read.
+    is_winding_up: bool,
     reading: Reading,
     writing: Writing,
     /// The number of reads that people had asked for when the last one began, and when the last that has ended did.
@@ -75,7 +79,9 @@ impl Reader {
             removals: Removals::default(),
             read_at: None,
             wave_at: None,
+            parked_at: BTreeMap::new(),
             hour_at: now,
+            is_winding_up: catalog.value.forget,
             reading: Reading::Next(now),
             writing: Writing::Next(now),
             asked: 0,
@@ -88,6 +94,15 @@ impl Reader {
 
     pub(super) fn awaits(&self) -> Option<Revision> {
         if let Writing::Done(at) = self.writing { Some(at) } else { None }
+    }
+
+    /// True if the last read counted.
+    pub(super) fn is_current(&self) -> bool {
+        self.read_at.is_some() && self.error.is_none()
+    }
+
+    pub(super) fn is_in_first_read(&self) -> bool {
+        self.answered.is_none() && !self.is_winding_up
     }
 
     pub(super) fn hear(&mut self, now: Moment, input: Input) {
@@ -105,14 +120,15 @@ impl Reader {
     }
 
     pub(super) fn step(&mut self, case: CatalogCase<'_>, effects: &mut Vec<Effect>) {
-        let CatalogCase { now, known, catalog, sync } = case;
+        let CatalogCase { now, known, catalog, sync, .. } = case;
         if self.awaits().is_some_and(|at| at <= known.at) {
             self.writing = Writing::Next(now);
         }
         if let Writing::Next(at) = self.writing {
             self.take_read(case);
+            self.track_owners(case);
             // An older node would drop the owner of a flow that it writes, and cannot open a secret.
-            let may_write = at <= now && unread_catalogs(known.state.versions()).is_none();
+            let may_write = at <= now && unread_catalog(&catalog.value.document, known.state.versions()).is_none();
             if may_write && let Some(commit) = self.decide(case) {
                 self.writing = Writing::UnderWay;
                 effects.push(Effect::Commit(self.id, commit));
@@ -135,6 +151,10 @@ impl Reader {
         if let Some(id) = &row.flow {
             self.survey.new.remove(id);
             self.survey.changed.remove(id);
+            if let Some(document) = self.survey.claimed.get_mut(id) {
+                *document = None;
+                self.survey.bad.retain(|known| known.flow != row.flow);
+            }
         }
         self.survey.bad.push(row);
     }
@@ -161,12 +181,11 @@ impl Reader {
         (self.survey, self.read_at) = (survey, Some(now));
     }
 
-    fn status(&self, CatalogCase { now, known, catalog, sync }: CatalogCase<'_>) -> CatalogStatus {
-        let is_late = !self.survey.changed.is_empty() && self.wave_at.is_some_and(|at| now.since(at) >= TOLD_AFTER);
-        let failed_wave = sync.wave.as_ref().filter(|_| is_late).and_then(|wave| {
-            wave.failed(known.activity).map(|down| HeldFlows::new(&down, ListDigest::of(&wave.flows)))
-        });
-        let older = unread_catalogs(known.state.versions()).map(|unread| unread.to_string());
+    fn status(&self, case: CatalogCase<'_>) -> CatalogStatus {
+        let CatalogCase { now, known, catalog, sync, .. } = case;
+        let (failed_waves, held_changes) = self.failed_waves(case);
+        let mut failed_waves = failed_waves.into_iter();
+        let older = unread_catalog(&catalog.value.document, known.state.versions()).map(|unread| unread.to_string());
         CatalogStatus {
             catalog: self.owner.catalog.clone(),
             office: self.office.created(),
@@ -182,7 +201,9 @@ impl Reader {
             to_change: self.survey.changed.len(),
             missing: self.removals.missing(),
             held_removals: self.removals.held(sync, catalog.value.document.removals),
-            failed_wave,
+            failed_wave: failed_waves.next(),
+            earlier_failed_waves: failed_waves.collect(),
+            held_changes: Some(held_changes),
         }
     }
 }

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use serde_json::json;
 use tenure_core::{
     catalog::{
-        Activity, BadRow, Catalog, CatalogStatus, CatalogSync, Listing,
+        Activity, BadRow, Catalog, CatalogStatus, CatalogSync, HeldFlows, Listing,
         reconciler::{CatalogCommit, Effect, Input, Knowledge, Reconciler},
     },
     cluster_state::{ClusterState, CoordinatorRecord, Stored},
@@ -14,6 +14,7 @@ use tenure_core::{
     id::{CatalogName, FlowId, NodeName, Revision, SessionId},
     moment::Moment,
     record::{Desired, Flow},
+    token::Holder,
 };
 
 pub(crate) struct World {
@@ -21,21 +22,25 @@ pub(crate) struct World {
     state: ClusterState,
     at: Revision,
     now: Moment,
-    /// A row is its port, `bad`, `nameless`, or `PORT+LABEL`.
-    rows: BTreeMap<u32, String>,
-    fails: bool,
+    /// The catalog that commands refer to.
+    name: CatalogName,
+    sources: BTreeMap<CatalogName, RowSource>,
     /// The reader dies right after its next commit.
     is_doomed: bool,
-    status: Option<CatalogStatus>,
+    statuses: BTreeMap<CatalogName, CatalogStatus>,
     said: Vec<String>,
+}
+
+#[derive(Default)]
+struct RowSource {
+    /// A row is `PORT`, `PORT+LABEL`, `PORT/KEY`, `PORT/PARAM=VALUE`, `bad`, `nameless`, or `invalid` for a misspelt id.
+    rows: BTreeMap<u32, String>,
+    /// `answers`, `fails` or `stalls`.
+    manner: String,
 }
 
 fn me() -> NodeName {
     NodeName::new("n1").unwrap()
-}
-
-fn name() -> CatalogName {
-    CatalogName::new("c").unwrap()
 }
 
 fn id(number: u32) -> FlowId {
@@ -44,8 +49,10 @@ fn id(number: u32) -> FlowId {
 
 fn document(number: u32, row: &str) -> Document {
     let (port, label) = row.split_once('+').unwrap_or((row, ""));
+    let (port, key) = port.split_once('/').unwrap_or((port, ""));
+    let params = BTreeMap::from_iter([("key", "")].into_iter().chain([key.split_once('=').unwrap_or(("key", key))]));
     let source = json!({ "tcp": { "address": format!("h:{port}") } });
-    let flow = json!({ "id": id(number), "labels": { "l": label }, "source": source, "codec": { "lines": {} }, "sink": { "stdout": {} } });
+    let flow = json!({ "id": id(number), "labels": { "l": label }, "params": params, "source": source, "codec": { "lines": {} }, "sink": { "stdout": {} } });
     serde_json::from_value(flow).unwrap()
 }
 
@@ -62,6 +69,10 @@ fn told(flows: &[FlowId]) -> String {
     }
 }
 
+fn failed_waves(status: &CatalogStatus) -> Vec<HeldFlows> {
+    status.failed_wave.iter().chain(&status.earlier_failed_waves).cloned().collect()
+}
+
 impl World {
     pub(crate) fn new() -> World {
         let office = Stored::fresh(CoordinatorRecord { node: me(), session: SessionId(1) }, Revision(1));
@@ -70,10 +81,10 @@ impl World {
             state: ClusterState { office: Some(office), ..ClusterState::default() },
             at: Revision(1),
             now: Moment(0),
-            rows: BTreeMap::new(),
-            fails: false,
+            name: CatalogName::new("c").unwrap(),
+            sources: BTreeMap::new(),
             is_doomed: false,
-            status: None,
+            statuses: BTreeMap::new(),
             said: Vec::new(),
         }
     }
@@ -81,20 +92,21 @@ impl World {
     pub(crate) fn command(&mut self, command: &str) -> Vec<String> {
         self.at.0 += 1;
         match command.split_whitespace().collect::<Vec<_>>()[..] {
+            ["catalog", name] => self.name = CatalogName::new(name).unwrap(),
             ["apply", every, after, most, ref more @ ..] => {
                 let document = json!({
-                    "catalog": "c", "from": { "exec": { "name": "x" } }, "every": every, "flow": {},
+                    "catalog": self.name, "from": { "exec": { "name": "x" } }, "every": every, "flow": {},
                     "removals": { "after": after, "most": most }, "adopt": more == ["adopt"],
                 });
                 self.put_catalog(Catalog { document: serde_json::from_value(document).unwrap(), forget: false });
             }
-            ["rm"] => drop((self.state.catalogs.remove(&name()), self.state.syncs.remove(&name()))),
+            ["rm"] => drop((self.state.catalogs.remove(&self.name), self.state.syncs.remove(&self.name))),
             ["rm", "with-flows"] => {
-                self.put_catalog(Catalog { forget: true, ..Catalog::clone(&self.state.catalogs[&name()].value) })
+                self.put_catalog(Catalog { forget: true, ..Catalog::clone(&self.state.catalogs[&self.name].value) })
             }
-            ["rows", which, "gone"] => numbers(which).for_each(|number| drop(self.rows.remove(&number))),
-            ["rows", which, row] => self.rows.extend(numbers(which).map(|number| (number, row.to_owned()))),
-            ["source", how] => self.fails = how == "fails",
+            ["rows", which, "gone"] => numbers(which).for_each(|number| drop(self.source().rows.remove(&number))),
+            ["rows", which, row] => self.source().rows.extend(numbers(which).map(|number| (number, row.to_owned()))),
+            ["source", how] => self.source().manner = how.to_owned(),
             ["by-hand", which] => numbers(which).for_each(|number| self.put_flow(Flow::new(document(number, "9")))),
             ["suspend", which] => numbers(which).for_each(|number| {
                 self.put_flow(Flow {
@@ -102,7 +114,17 @@ impl World {
                     ..Flow::clone(&self.state.flows[&id(number)].value)
                 });
             }),
-            ["approve"] => self.sync().approved = Some(self.status.clone().unwrap().held_removals.unwrap().digest),
+            ["approve"] => self.sync().approved = Some(self.status().held_removals.unwrap().digest),
+            ["approve", "wave", number] => {
+                let digest = failed_waves(&self.status())[number.parse::<usize>().unwrap() - 1].digest;
+                assert!(self.sync().approve_wave(digest) && !self.sync().approve_wave(digest));
+            }
+            ["node", version] => {
+                let node = json!({
+                    "holder": Holder(1), "boot": "", "home": "", "api": "", "runs_flows": true, "version": version, "lease": 1,
+                });
+                self.state.nodes.insert(me(), Stored::fresh(Arc::new(serde_json::from_value(node).unwrap()), self.at));
+            }
             ["read"] => self.sync().asked += 1,
             ["crash"] => self.machine = Reconciler::new(me()),
             ["crash", "after", "a", "commit"] => self.is_doomed = true,
@@ -116,13 +138,26 @@ impl World {
         std::mem::take(&mut self.said)
     }
 
+    fn source(&mut self) -> &mut RowSource {
+        self.sources.entry(self.name.clone()).or_default()
+    }
+
+    fn status(&self) -> CatalogStatus {
+        self.statuses[&self.name].clone()
+    }
+
     fn sync(&mut self) -> &mut CatalogSync {
-        &mut self.state.syncs.entry(name()).or_insert_with(|| Stored::fresh(CatalogSync::default(), self.at)).value
+        &mut self
+            .state
+            .syncs
+            .entry(self.name.clone())
+            .or_insert_with(|| Stored::fresh(CatalogSync::default(), self.at))
+            .value
     }
 
     fn put_catalog(&mut self, catalog: Catalog) {
-        let created = self.state.catalogs.get(&name()).map_or(self.at, |there| there.created);
-        self.state.catalogs.insert(name(), Stored { value: Arc::new(catalog), created, modified: self.at });
+        let created = self.state.catalogs.get(&self.name).map_or(self.at, |there| there.created);
+        self.state.catalogs.insert(self.name.clone(), Stored { value: Arc::new(catalog), created, modified: self.at });
         self.sync();
     }
 
@@ -141,8 +176,10 @@ impl World {
         let mut answers = Vec::new();
         for effect in self.machine.step(self.now, known, input) {
             match effect {
-                Effect::Read(reader, _) => answers.push(Input::Read(reader, self.listing())),
-                Effect::Tell(status) => self.status = Some(status),
+                Effect::Read(reader, catalog) => {
+                    answers.extend(self.listing(&catalog.document.catalog).map(|read| Input::Read(reader, read)));
+                }
+                Effect::Tell(status) => drop(self.statuses.insert(status.catalog.clone(), status)),
                 Effect::Commit(reader, commit) => {
                     self.commit(commit);
                     if std::mem::take(&mut self.is_doomed) {
@@ -155,15 +192,23 @@ impl World {
         answers.into_iter().for_each(|answer| self.step(answer));
     }
 
-    fn listing(&self) -> Result<Listing, String> {
-        let mut listing = Listing::default();
-        for (number, row) in &self.rows {
+    /// None if the read never ends.
+    fn listing(&self, catalog: &CatalogName) -> Option<Result<Listing, String>> {
+        let (source, mut listing) = (&self.sources[catalog], Listing::default());
+        for (number, row) in &source.rows {
+            let without_id = |invalid_id| Err(BadRow { flow: None, why: row.clone(), invalid_id });
             listing.add(match row.as_str() {
-                "bad" | "nameless" => Err(BadRow { flow: (row == "bad").then(|| id(*number)), why: row.clone() }),
+                "bad" => Err(BadRow::of(id(*number), row.clone())),
+                "nameless" => without_id(None),
+                "invalid" => without_id(Some(id(*number).to_string())),
                 row => Ok(document(*number, row)),
             });
         }
-        if self.fails { Err("the source fails".to_owned()) } else { Ok(listing) }
+        match source.manner.as_str() {
+            "stalls" => None,
+            "fails" => Some(Err("the source fails".to_owned())),
+            _ => Some(Ok(listing)),
+        }
     }
 
     fn commit(&mut self, CatalogCommit { owner, put, remove, sync, .. }: CatalogCommit) {
@@ -178,7 +223,7 @@ impl World {
         remove.iter().for_each(|id| drop(self.state.flows.remove(id)));
         match sync {
             Some(new) => {
-                let old = std::mem::replace(self.sync(), new.clone());
+                let old = std::mem::replace(&mut self.state.syncs.get_mut(&owner.catalog).unwrap().value, new.clone());
                 let (before, now): (usize, usize) = (old.removed.iter().sum(), new.removed.iter().sum());
                 parts.extend((before != now).then(|| format!("{now} removed within a day")));
                 parts.extend(
@@ -187,19 +232,25 @@ impl World {
                 let wave =
                     new.wave.as_ref().map_or("waves are over".to_owned(), |it| format!("a wave of {}", it.flows.len()));
                 parts.extend((old.wave != new.wave).then_some(wave));
+                parts.extend((old.parked != new.parked).then(|| format!("{} parked", new.parked.len())));
                 parts.extend((old == new && parts.is_empty()).then(|| "a commit of nothing".to_owned()));
             }
-            None => parts.push(format!("the catalog goes: {}", self.state.catalogs.remove(&name()).is_some())),
+            None => parts.push(format!("the catalog goes: {}", self.state.catalogs.remove(&owner.catalog).is_some())),
         }
-        self.said.extend((!parts.is_empty()).then(|| format!("{}s: {}", self.now.0 / 1000, parts.join("; "))));
+        let by = if self.state.catalogs.len() > 1 { format!(" {}", owner.catalog) } else { String::new() };
+        self.said.extend((!parts.is_empty()).then(|| format!("{}s{by}: {}", self.now.0 / 1000, parts.join("; "))));
     }
 
     fn show(&mut self) {
-        let CatalogStatus { rows, bad, to_change, missing, error, held_removals, failed_wave, .. } =
-            self.status.clone().unwrap();
+        let waves = failed_waves(&self.status());
+        let CatalogStatus { rows, bad, to_change, missing, error, held_removals, held_changes, .. } = self.status();
         self.said.push(format!("{rows} rows, {} bad, {to_change} to change, {missing} missing", bad.len()));
         self.said.extend(error.into_iter().chain(bad.first().map(|row| format!("{:?}: {}", row.flow, row.why))));
         self.said.extend(held_removals.map(|held| format!("held as {}: {}", held.digest, told(&held.flows))));
-        self.said.extend(failed_wave.map(|held| format!("the wave has failed: {}", told(&held.flows))));
+        for held in &waves {
+            let fields: Vec<&str> = held.fields.paths().collect();
+            self.said.push(format!("a wave has failed, and holds {fields:?}: {}", told(&held.flows)));
+        }
+        self.said.extend(held_changes.filter(|held| *held > 0).map(|held| format!("{held} changes are held")));
     }
 }

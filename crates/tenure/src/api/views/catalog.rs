@@ -55,7 +55,7 @@ pub struct CatalogLine {
     pub missing: usize,
     /// Removals that wait for a person.
     pub held_removals: usize,
-    /// Changes that wait because the last wave did not go well.
+    /// Changes that wait because a wave that changed the same fields has failed.
     pub held_changes: usize,
 }
 
@@ -74,15 +74,21 @@ pub struct CatalogView {
     pub notices: Vec<String>,
     /// The flows whose removal waits for a person.
     pub removals: Option<HeldView>,
-    /// The flows of the last wave that do not run, if they hold further changes.
+    /// The flows that do not run, of the newest wave that holds changes.
     pub failed_wave: Option<HeldView>,
+    /// The same for the other waves that hold changes. Each is approved separately.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub earlier_failed_waves: Vec<HeldView>,
 }
 
 /// A row of which no flow can be made.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct BadRowView {
-    /// The flow that it is for; null if its id cannot be read, and then no flow counts as missing.
+    /// The flow that it is for; null if its id is missing or invalid. While an id is missing, removals need approval.
     pub flow: Option<String>,
+    /// True if its id is filled in but invalid. Such a row holds no removals.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub invalid_id: bool,
     /// What is wrong.
     pub why: String,
 }
@@ -96,6 +102,9 @@ pub struct HeldView {
     pub flows: Vec<String>,
     /// Names exactly these, for `approve`.
     pub digest: String,
+    /// For a failed wave, the fields whose changes it holds, such as `source.tcp.address`. Absent if it holds all changes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub fields: Vec<String>,
 }
 
 /// What a call did to a catalog.
@@ -142,7 +151,7 @@ impl CatalogLine {
         for (name, catalog) in &records.catalogs {
             let told = snapshot.catalog_status(name);
             let asked = records.syncs.get(name).map(|sync| sync.value.asked);
-            let line = CatalogLine {
+            let mut line = CatalogLine {
                 name: name.to_string(),
                 source: catalog.value.document.from.kind().to_owned(),
                 generation: catalog.modified.0,
@@ -150,6 +159,9 @@ impl CatalogLine {
                 awaits_read: told.is_none_or(|(it, _)| it.generation < catalog.modified || it.answered < asked),
                 ..told.map(|(status, heard)| CatalogLine::told(status, now, heard)).unwrap_or_default()
             };
+            if asked.is_none() {
+                (line.awaits_read, line.error) = (false, Some(super::IMPORT_UNFINISHED.to_owned()));
+            }
             lines.insert(name, line);
         }
         for (id, flow) in &records.flows {
@@ -171,7 +183,7 @@ impl CatalogLine {
             to_change: status.to_change,
             missing: status.missing,
             held_removals: status.held_removals.as_ref().map_or(0, |held| held.count),
-            held_changes: status.failed_wave.as_ref().map_or(0, |_| status.to_change),
+            held_changes: status.failed_wave.as_ref().map_or(0, |_| status.held_changes.unwrap_or(status.to_change)),
             ..CatalogLine::default()
         }
     }
@@ -188,19 +200,22 @@ impl CatalogView {
             notices: status.map(|status| status.notices.clone()).unwrap_or_default(),
             removals: status.and_then(|status| status.held_removals.as_ref()).map(HeldView::from),
             failed_wave: status.and_then(|status| status.failed_wave.as_ref()).map(HeldView::from),
+            earlier_failed_waves: status.iter().flat_map(|it| &it.earlier_failed_waves).map(HeldView::from).collect(),
         })
     }
 }
 
 impl From<&BadRow> for BadRowView {
     fn from(row: &BadRow) -> BadRowView {
-        BadRowView { flow: row.flow.as_ref().map(FlowId::to_string), why: row.why.clone() }
+        let flow = row.flow.as_ref().map(FlowId::to_string);
+        BadRowView { flow, invalid_id: row.invalid_id.is_some(), why: row.why.clone() }
     }
 }
 
 impl From<&HeldFlows> for HeldView {
     fn from(held: &HeldFlows) -> HeldView {
-        HeldView { count: held.count, flows: names(&held.flows), digest: held.digest.to_string() }
+        let fields = held.fields.paths().map(str::to_owned).collect();
+        HeldView { count: held.count, flows: names(&held.flows), digest: held.digest.to_string(), fields }
     }
 }
 

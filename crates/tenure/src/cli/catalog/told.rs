@@ -45,9 +45,12 @@ pub(super) fn one(view: &CatalogView) -> Result<(), Failure> {
         let what = format!("{} of {} flows have no row any more: {}", held.count, line.flows, some(&held.flows));
         ("held", format!("{what}\nif that is right: {}", approve(held)))
     }));
-    facts.extend(view.failed_wave.iter().map(|held| {
-        let what = format!("{}, because these flows of the last wave do not run", count(line.to_change, "change"));
-        let remedy = "`tenure flow why` says why; mend the template or the rows, or go on all the same";
+    facts.extend(view.failed_wave.iter().chain(&view.earlier_failed_waves).map(|held| {
+        let is_only = view.earlier_failed_waves.is_empty();
+        let changes = if is_only { count(line.held_changes, "change") } else { "changes".to_owned() };
+        let fields = if held.fields.is_empty() { String::new() } else { format!(" to {}", some(&held.fields)) };
+        let what = format!("{changes}{}, because these flows of a wave do not run", printable(&fields));
+        let remedy = "`tenure flow why` says why; fix the template or the rows, or continue anyway";
         ("held", format!("{what}: {}\n{remedy}: {}", some(&held.flows), approve(held)))
     }));
     show::facts(&facts)
@@ -91,9 +94,10 @@ fn held(line: &CatalogLine) -> Option<String> {
 }
 
 fn bad(rows: &[BadRowView], most: usize) -> Vec<(&'static str, String)> {
-    let told = |BadRowView { flow, why }: &BadRowView| match flow {
+    let told = |BadRowView { flow, invalid_id, why }: &BadRowView| match flow {
         Some(flow) => ("bad", format!("{flow}: {}", printable(why))),
-        None => ("bad", format!("{}; no flow is removed while a row has no id", printable(why))),
+        None if *invalid_id => ("bad", printable(why)),
+        None => ("bad", format!("{}; removals need approval while a row has no id", printable(why))),
     };
     let more = (rows.len() > most).then(|| ("bad", ".. `tenure catalog check FILE` names them all".to_owned()));
     rows.iter().take(most).map(told).chain(more).collect()

@@ -64,9 +64,19 @@ pub(super) fn check_connection(url: &str, is_whole: bool) -> Result<(), &'static
             (&["sslmode"], "a row's connection string may have no option but sslmode", rest)
         }
         Some(("mongodb" | "mongodb+srv", rest)) if !rest.contains(char::is_whitespace) => (
-            &["appName", "authSource", "directConnection", "replicaSet", "retryWrites", "ssl", "tls", "w"],
-            "a row's connection string may have no options but appName, authSource, directConnection, replicaSet, \
-             retryWrites, tls and w",
+            &[
+                "appName",
+                "authSource",
+                "directConnection",
+                "readPreference",
+                "replicaSet",
+                "retryWrites",
+                "ssl",
+                "tls",
+                "w",
+            ],
+            "a row's connection string may have no options but appName, authSource, directConnection, \
+             readPreference, replicaSet, retryWrites, tls and w",
             rest,
         ),
         _ => return Err("with a column in it, it has to start with postgres:// or mongodb://"),

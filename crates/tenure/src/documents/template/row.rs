@@ -31,6 +31,16 @@ impl<'r> Row<'r> {
 
     /// The value at `name` or `/name/pointer`; none if there is nothing, or null.
     pub(super) fn get(&self, column: &str) -> Result<Option<Cell>, String> {
+        let cell = self.get_unchecked(column)?;
+        // With a line break a row could speak to the upstream in our name.
+        if cell.as_ref().is_some_and(|cell| cell.text.contains(char::is_control)) {
+            return Err(format!("{column} holds a control character, such as a line break"));
+        }
+        Ok(cell)
+    }
+
+    /// The same, but the value may hold control characters, so it must not go into a document.
+    pub(super) fn get_unchecked(&self, column: &str) -> Result<Option<Cell>, String> {
         let (name, pointer) = split(column);
         let Some(json) = self.column(&name)?.and_then(|value| within(value, pointer)) else { return Ok(None) };
         let json = json.get();
@@ -59,10 +69,6 @@ impl<'r> Row<'r> {
                 }
             }
         };
-        // With a line break a row could speak to the upstream in our name.
-        if cell.text.contains(char::is_control) {
-            return Err(format!("{column} holds a control character, such as a line break"));
-        }
         Ok(Some(cell))
     }
 

@@ -1,18 +1,12 @@
-//! A value of a template with columns in it: `${column}`, `${/pointer}`, `${column|default}`. `$${` is `${` itself.
+//! A value of a template with columns in it, and how a row fills it in.
 
 use tenure_connect::percent;
+use tenure_core::catalog::TemplatePiece as Piece;
 
 use super::{
     place::{Place, check_connection},
     row::{Cell, Row},
 };
-
-/// A part of such a value.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Piece {
-    Text(String),
-    Column { name: String, default: Option<String> },
-}
 
 /// A value that each row fills in.
 #[derive(Debug)]
@@ -25,33 +19,23 @@ pub(super) struct Slot {
     pub(super) sample: &'static str,
 }
 
-/// Cuts a text into its pieces; texts that follow each other are one.
-pub(super) fn pieces(mut rest: &str) -> Result<Vec<Piece>, &'static str> {
-    let (mut pieces, mut text) = (Vec::new(), String::new());
-    while let Some((before, after)) = rest.split_once("${") {
-        text.push_str(before);
-        if before.ends_with('$') {
-            text.push('{');
-            rest = after;
-            continue;
-        }
-        let (inner, behind) = after.split_once('}').ok_or("a `${` is not closed; write `$${` for these characters")?;
-        let (name, default) = inner.split_once('|').map_or((inner, None), |(name, it)| (name, Some(it.trim())));
-        if name.trim().is_empty() {
-            return Err("`${}` names no column");
-        }
-        pieces.extend((!text.is_empty()).then(|| Piece::Text(std::mem::take(&mut text))));
-        pieces.push(Piece::Column { name: name.trim().to_owned(), default: default.map(str::to_owned) });
-        rest = behind;
-    }
-    text.push_str(rest);
-    pieces.extend((!text.is_empty() || pieces.is_empty()).then_some(Piece::Text(text)));
-    Ok(pieces)
-}
-
 /// The columns that these pieces name.
 pub(super) fn columns(pieces: &[Piece]) -> impl Iterator<Item = &str> {
     pieces.iter().filter_map(|piece| if let Piece::Column { name, .. } = piece { Some(name.as_str()) } else { None })
+}
+
+/// In release 0.2.0, `${lower(key)}` named a column of that very name, which some databases give to the result of that
+/// expression. Such a column is still used if the row has no `key`.
+pub(super) fn column_named_lower(name: &str) -> String {
+    format!("lower({name})")
+}
+
+fn cell_of(row: &Row<'_>, name: &str, is_lowered: bool) -> Result<Option<Cell>, String> {
+    match row.get(name)? {
+        Some(cell) if is_lowered => Ok(Some(Cell { text: cell.text.to_lowercase(), ..cell })),
+        None if is_lowered => row.get(&column_named_lower(name)),
+        cell => Ok(cell),
+    }
 }
 
 impl Slot {
@@ -61,14 +45,14 @@ impl Slot {
         let text_of = |cell: Cell| if self.is_secret && cell.had_point_zero { cell.text + ".0" } else { cell.text };
         let (mut filled, is_whole) = (String::new(), self.pieces.len() == 1);
         for piece in &self.pieces {
-            let (name, default) = match piece {
-                Piece::Column { name, default } => (name, default.as_deref()),
+            let (name, default, is_lowered) = match piece {
+                Piece::Column { name, default, is_lowered } => (name, default.as_deref(), *is_lowered),
                 Piece::Text(text) => {
                     filled.push_str(text);
                     continue;
                 }
             };
-            match (row.map(|row| row.get(name)).transpose()?.flatten(), default) {
+            match (row.map(|row| cell_of(row, name, is_lowered)).transpose()?.flatten(), default) {
                 (Some(cell), _) if cell.has_exponent && self.place == Place::Id => {
                     return Err(format!("{name} is {}, and an id takes no number with an exponent", cell.text));
                 }
@@ -86,5 +70,26 @@ impl Slot {
             check_connection(&filled, is_whole)?;
         }
         Ok(Some(filled))
+    }
+
+    /// The id that the row would have with its values trimmed and in lower case. None if a value is missing or blank, or
+    /// has lost digits.
+    pub(super) fn normalised(&self, row: &Row<'_>) -> Option<String> {
+        let text_of = |piece: &Piece| match piece {
+            Piece::Text(text) => Some(text.clone()),
+            Piece::Column { name, default, .. } => match row.get_unchecked(name).ok()? {
+                Some(cell) => Some(cell.text.trim().to_lowercase()).filter(|it| !it.is_empty() && !cell.has_exponent),
+                None => default.clone(),
+            },
+        };
+        self.pieces.iter().map(text_of).collect()
+    }
+
+    /// A column that puts capital letters from this row into the value.
+    pub(super) fn column_with_capitals(&self, row: &Row<'_>) -> Option<&str> {
+        self.pieces.iter().find_map(|piece| {
+            let Piece::Column { name, is_lowered: false, .. } = piece else { return None };
+            row.get_unchecked(name).ok()??.text.contains(|c: char| c.is_ascii_uppercase()).then_some(name.as_str())
+        })
     }
 }

@@ -71,6 +71,41 @@ fn a_bad_row_names_its_flow_and_what_is_wrong() {
 }
 
 #[test]
+fn an_invalid_id_is_told_apart_from_none_and_names_the_flow_that_it_resembles() {
+    for (id, invalid_id, suggests_lower) in [
+        (json!("Acme-EU"), Some("c.acme-eu"), true),
+        (json!(" acme\n"), Some("c.acme"), false),
+        (json!("a b"), Some("c.a b"), false),
+        (json!(" "), None, false),
+        (json!(null), None, false),
+        (json!(1e21), None, false),
+    ] {
+        let bad = filled(&catalog(json!({})), &json!({ "id": id }).to_string()).unwrap().unwrap_err();
+        assert_eq!((&bad.flow, bad.invalid_id.as_deref()), (&None, invalid_id), "{id}");
+        assert_eq!(bad.why.contains("write ${lower(id)} in flow.id"), suggests_lower, "{}", bad.why);
+    }
+}
+
+#[test]
+fn lower_works_for_ids_pointers_defaults_and_secrets() {
+    let keys = json!({
+        "id": "c.${lower(id)}", "params": { "key": "${lower(key)}" },
+        "labels": { "plan": "${lower(/contract/plan)}", "zone": "${lower(zone)|EU}", "old": "${lower(name)}" },
+    });
+    let row =
+        r#"{"id": "Acme-EU", "key": "ÄB", "contract": {"plan": "Gold"}, "lower(name)": "n", "host": "h", "port": 1}"#;
+    let flow = flow(keys.clone(), row);
+    assert_eq!((&flow["id"], &flow["params"]["key"]), (&json!("c.acme-eu"), &json!({ "value": "äb" })));
+    assert_eq!(flow["labels"], json!({ "plan": "gold", "zone": "EU", "old": "n" }));
+    let notices = template(keys).notices(&[serde_json::from_str(row).unwrap()]);
+    assert!(matches!(&notices[..], [only] if only.contains("column zone;")), "{notices:?}");
+
+    let shown = catalog(json!({ "labels": { "key": "${lower(key)}" } }));
+    let problems = Template::new(&serde_json::from_value(shown).unwrap()).unwrap_err();
+    assert!(problems[0].message.starts_with("key is a secret"), "{problems:?}");
+}
+
+#[test]
 fn where_knows_the_ways_in_which_truth_is_written() {
     let mut catalog = catalog(json!({}));
     catalog["where"] = json!({ "enabled": true });

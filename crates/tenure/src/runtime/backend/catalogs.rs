@@ -5,7 +5,7 @@ use std::ops::Bound;
 use futures_util::future::BoxFuture;
 use tenure_connect::keyring::Keyring;
 use tenure_core::{
-    catalog::{Catalog, CatalogDocument, ListDigest, Owner, Survey},
+    catalog::{Catalog, CatalogDocument, Owner, Survey},
     cluster_state::ClusterState,
     flow::{
         Spec,
@@ -13,12 +13,16 @@ use tenure_core::{
     },
     id::{CatalogName, FlowId, Revision},
     record::Flow,
+    release::unread_catalog,
 };
 use tenure_store::Txn;
 
 use super::{APPLY_CHUNK, ServerBackend, has_clear_secret};
 use crate::{
-    api::backend::{ApplyEffect, CatalogBackend, CatalogChange, CatalogPreview, Refusal},
+    api::{
+        backend::{ApplyEffect, CatalogBackend, CatalogChange, CatalogPreview, Refusal},
+        views::IMPORT_UNFINISHED,
+    },
     read_model::ClusterSnapshot,
     records::{catalogs, core_revision, join, requests},
     runtime::calls::{PATIENCE, TRIES},
@@ -30,6 +34,7 @@ const SAMPLES: usize = 3;
 impl CatalogBackend for ServerBackend {
     fn apply_catalog(&self, mut document: CatalogDocument) -> BoxFuture<'_, Result<(ApplyEffect, Revision), Refusal>> {
         Box::pin(async move {
+            self.check_nodes_can_read(&document)?;
             self.seal(std::slice::from_mut(&mut document)).await?;
             let plan = |snapshot: &ClusterSnapshot| {
                 let (effect, txn) = catalogs::applied(snapshot.records(), &document)?;
@@ -43,6 +48,7 @@ impl CatalogBackend for ServerBackend {
 
     fn check_catalog(&self, mut document: CatalogDocument) -> BoxFuture<'_, Result<CatalogPreview, Refusal>> {
         Box::pin(async move {
+            self.check_nodes_can_read(&document)?;
             let keyring = self.keys.for_comparing().await?;
             keyring.seal(&mut document);
             let (effect, _) = catalogs::applied(self.read_model.snapshot().records(), &document)?;
@@ -92,6 +98,12 @@ impl CatalogBackend for ServerBackend {
 }
 
 impl ServerBackend {
+    /// Refuses a catalog that a live node cannot read. Its secrets must be open, because they may hold placeholders.
+    pub(in crate::runtime) fn check_nodes_can_read(&self, document: &CatalogDocument) -> Result<(), Refusal> {
+        let unread = unread_catalog(document, self.read_model.snapshot().records().versions());
+        unread.map_or(Ok(()), |unread| Err(Refusal::OlderNode(unread)))
+    }
+
     /// Commits what `plan` makes of the cluster state as it is now, and plans anew if something came in between.
     async fn write<T>(
         &self,
@@ -117,24 +129,32 @@ impl ServerBackend {
 
 fn changed(snapshot: &ClusterSnapshot, name: &CatalogName, change: CatalogChange) -> Result<Txn, Refusal> {
     let state = snapshot.records();
-    let Some((catalog, sync)) = state.catalogs.get(name).zip(state.syncs.get(name)) else {
+    let Some(catalog) = state.catalogs.get(name) else {
         return Err(Refusal::NotFound { what: "catalog", name: name.to_string() });
     };
     let held = snapshot.catalog_status(name).and_then(|(status, _)| status.held_removals.as_ref());
-    let mut sync = sync.value.clone();
+    let stored = state.syncs.get(name);
+    let mut sync = stored.map(|it| it.value.clone()).unwrap_or_default();
     match change {
         CatalogChange::Remove { with_flows: false } => return Ok(catalogs::put_sync(state, name, None)),
         CatalogChange::Remove { with_flows: true } => {
-            return Ok(catalogs::put_catalog(state, &Catalog { forget: true, ..Catalog::clone(&catalog.value) }));
+            let mut txn = catalogs::put_catalog(state, &Catalog { forget: true, ..Catalog::clone(&catalog.value) });
+            // The reconciler carries out the removal, and skips a catalog without a sync record.
+            if stored.is_none() {
+                join(&mut txn, &catalogs::put_sync(state, name, Some(&sync)));
+            }
+            return Ok(txn);
         }
+        _ if stored.is_none() => return Err(Refusal::NotNow(format!("{name} is paused: {IMPORT_UNFINISHED}"))),
         CatalogChange::Read => sync.asked += 1,
         CatalogChange::Approve(digest) if held.is_some_and(|held| held.digest == digest) => {
             sync.approved = Some(digest)
         }
         CatalogChange::Approve(digest) => {
-            sync.wave.take_if(|wave| ListDigest::of(&wave.flows) == digest).ok_or_else(|| {
-                Refusal::NotNow(format!("{digest} is not what {name} holds now; see `tenure catalog show {name}`"))
-            })?;
+            if !sync.approve_wave(digest) {
+                let why = format!("{digest} is not what {name} holds now; see `tenure catalog show {name}`");
+                return Err(Refusal::NotNow(why));
+            }
         }
     }
     Ok(catalogs::put_sync(state, name, Some(&sync)))

@@ -119,7 +119,7 @@ async fn a_wrong_port(bed: &mut Bed, catalog: &Value, all: usize) {
     apply(bed, &wrong, "customers updated").await;
     shows(bed, json!({ "running": all - 4, "held_changes": all - 4 })).await;
     says(bed, "catalog ls", 0, &format!("{} changes", all - 4));
-    says(bed, "catalog show customers", 0, "these flows of the last wave do not run");
+    says(bed, "catalog show customers", 0, "to source.tcp.address, because these flows of a wave do not run");
     apply(bed, catalog, "customers updated").await;
     shows(bed, json!({ "running": all, "to_change": 0 })).await;
 }

@@ -1,0 +1,125 @@
+//! The fields of a flow document that a change touches. A failed wave holds only changes to the same fields.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::flow::Document;
+
+/// With more fields than this, a wave records only their sections, such as `params`. This keeps its record small.
+const MAX_FIELDS: usize = 32;
+
+/// Paths such as `source.tcp.address` or `params.key`. The empty set stands for all fields, because release 0.2.0
+/// recorded none.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct ChangedFields(BTreeSet<String>);
+
+impl ChangedFields {
+    /// The fields that differ, of those that can restart or move a flow.
+    pub(super) fn between(old: &Document, new: &Document) -> ChangedFields {
+        let mut fields = ChangedFields::default();
+        let params = old.params.keys().chain(new.params.keys());
+        let changed = params.filter(|name| old.params.get(*name) != new.params.get(*name));
+        fields.0.extend(changed.map(|name| format!("params.{name}")));
+        fields.compare("source", &old.source, &new.source);
+        fields.compare("codec", &old.codec, &new.codec);
+        fields.compare("sink", &old.sink, &new.sink);
+        fields.compare("placement.require", &old.placement.require, &new.placement.require);
+        fields.compare("supervision.on_lease_loss", &old.supervision.on_lease_loss, &new.supervision.on_lease_loss);
+        fields
+    }
+
+    /// The fields of several changes together.
+    pub(super) fn union<'a>(all: impl Iterator<Item = &'a ChangedFields>) -> ChangedFields {
+        let paths: BTreeSet<&str> = all.flat_map(ChangedFields::paths).collect();
+        let are_too_many = paths.len() > MAX_FIELDS;
+        let recorded = |path: &str| match path.split_once('.') {
+            Some((section, _)) if are_too_many => section.to_owned(),
+            _ => path.to_owned(),
+        };
+        ChangedFields(paths.into_iter().map(recorded).collect())
+    }
+
+    /// True if a field of one set is, or contains, a field of the other.
+    pub(super) fn overlaps(&self, other: &ChangedFields) -> bool {
+        let contains = |outer: &str, inner: &str| {
+            inner.strip_prefix(outer).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
+        };
+        self.is_unknown()
+            || other.is_unknown()
+            || self.paths().any(|one| other.paths().any(|two| contains(one, two) || contains(two, one)))
+    }
+
+    /// True if no fields were recorded.
+    pub fn is_unknown(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// The paths, in alphabetical order.
+    pub fn paths(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().map(String::as_str)
+    }
+
+    fn compare<T: PartialEq + Serialize>(&mut self, path: &str, old: &T, new: &T) {
+        if old != new {
+            let json = |part: &T| serde_json::to_value(part).unwrap_or_default();
+            self.descend(path.to_owned(), &json(old), &json(new));
+        }
+    }
+
+    /// Paths have at most three parts, so all columns of a sink are one field.
+    fn descend(&mut self, path: String, old: &Value, new: &Value) {
+        match (old.as_object(), new.as_object()) {
+            (Some(before), Some(after)) if old != new && path.matches('.').count() < 2 => {
+                for key in before.keys().chain(after.keys()).filter(|key| old[*key] != new[*key]) {
+                    self.descend(format!("{path}.{key}"), &old[key], &new[key]);
+                }
+            }
+            _ => drop(self.0.insert(path)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn changed(keys: Value) -> ChangedFields {
+        let old = json!({
+            "id": "a", "params": { "key": "k" }, "source": { "tcp": { "address": "h:1" } },
+            "codec": { "lines": {} }, "sink": { "stdout": {} },
+        });
+        let mut new = old.clone();
+        for (key, value) in keys.as_object().unwrap() {
+            new[key] = value.clone();
+        }
+        ChangedFields::between(&serde_json::from_value(old).unwrap(), &serde_json::from_value(new).unwrap())
+    }
+
+    #[test]
+    fn changes_overlap_only_if_they_touch_the_same_field() {
+        let port = changed(json!({ "source": { "tcp": { "address": "h:2" } }, "labels": { "a": "b" } }));
+        let key = changed(json!({ "params": { "key": "new" }, "labels": { "a": "b" } }));
+        let protocol = changed(json!({ "source": { "websocket": { "url": "ws://h/" } } }));
+        assert_eq!(json!([port, key]), json!([["source.tcp.address"], ["params.key"]]));
+        assert!(!port.overlaps(&key) && port.overlaps(&port));
+        assert!(port.overlaps(&protocol) && protocol.overlaps(&port));
+        assert!(!key.overlaps(&changed(json!({ "params": { "key": "k", "key2": "new" } }))));
+    }
+
+    #[test]
+    fn a_wave_of_release_0_2_0_overlaps_every_change() {
+        let wave: crate::catalog::Wave = serde_json::from_str(r#"{"flows": ["a"], "since": 7}"#).unwrap();
+        assert!(wave.fields.overlaps(&changed(json!({ "params": { "key": "new" } }))));
+    }
+
+    #[test]
+    fn many_fields_are_recorded_as_their_section() {
+        let all: Vec<_> = (0..MAX_FIELDS).map(|n| changed(json!({ "params": { format!("p{n}"): "x" } }))).collect();
+        assert_eq!(json!(ChangedFields::union(all.iter())), json!(["params"]));
+    }
+}
