@@ -1,1 +1,306 @@
-//! To be written.
+//! Never two clusters: fresh servers beside old ones that they cannot talk to, nodes that meet another cluster, and
+//! servers that return at new addresses.
+
+use std::{
+    net::SocketAddr,
+    path::PathBuf,
+    process::Command,
+    time::{Duration, Instant},
+};
+
+use reqwest::Method;
+use tenure_fleet::{
+    balance::rows_sqlite,
+    client::CallError,
+    documents::{self, TABLE, Way},
+    feeds::{FeedPlan, FeedServer},
+    fleet::Fleet,
+    ports::Ports,
+};
+use tokio::time::sleep;
+
+use crate::support::cluster::{CALM, PATIENCE, program};
+
+const FEEDS: usize = 3;
+const OLD_SECRET: &str = "0123456789abcdef0123456789abcdef";
+const NEW_SECRET: &str = "fedcba9876543210fedcba9876543210";
+
+/// Nodes of one or more clusters, feeds, and one SQLite sink that all nodes share.
+struct Site {
+    fleet: Fleet,
+    feeds: FeedServer,
+    dir: tempfile::TempDir,
+}
+
+impl Site {
+    fn new() -> Site {
+        let dir = tempfile::tempdir().expect("a directory");
+        let fleet = Fleet::new(&program(), dir.path()).expect("a fleet");
+        Site { fleet, feeds: FeedServer::start(&FeedPlan::new(FEEDS)).expect("a feed server"), dir }
+    }
+
+    /// Plans a node that joins these nodes, or bootstraps a cluster if there are none.
+    fn plan(&mut self, arguments: &[&str], join: &[usize]) -> usize {
+        let node = self.fleet.plan(arguments, &[]).expect("a plan");
+        self.fleet.plan_mut(node).join = self.peers(join);
+        node
+    }
+
+    /// Plans three fresh servers with the same settings, whose `--join` names all nodes.
+    fn plan_alike(&mut self) -> Vec<usize> {
+        let new: Vec<usize> = (0..3).map(|_| self.plan(&["--bootstrap-expect", "3"], &[])).collect();
+        let all: Vec<usize> = self.fleet.all().collect();
+        for node in &new {
+            self.fleet.plan_mut(*node).join = self.peers(&all);
+        }
+        new
+    }
+
+    fn peers(&self, nodes: &[usize]) -> Vec<SocketAddr> {
+        nodes.iter().map(|node| self.fleet.plan_of(*node).peer).collect()
+    }
+
+    fn set_secret(&mut self, nodes: &[usize], secret: &str) {
+        for node in nodes {
+            self.fleet.plan_mut(*node).env = vec![("TENURE_SECRET".to_owned(), secret.to_owned())];
+        }
+    }
+
+    fn start(&mut self, nodes: &[usize]) {
+        nodes.iter().for_each(|node| self.fleet.start(*node).expect("the process starts"));
+    }
+
+    fn kill(&mut self, nodes: &[usize]) {
+        nodes.iter().for_each(|node| self.fleet.kill(*node).expect("the process is killed"));
+    }
+
+    async fn wait_until_ready(&mut self, nodes: &[usize]) {
+        for node in nodes {
+            self.fleet.ready(*node, PATIENCE).await.expect("the node is ready");
+        }
+    }
+
+    async fn serve(&mut self, nodes: &[usize]) {
+        self.start(nodes);
+        self.wait_until_ready(nodes).await;
+    }
+
+    /// Starts three servers, and waits until all vote.
+    async fn three_voters(&mut self) -> Vec<usize> {
+        let servers = self.plan_alike();
+        self.serve(&servers).await;
+        self.fleet.voters(3, PATIENCE).await.expect("all servers vote");
+        servers
+    }
+
+    fn sink(&self) -> PathBuf {
+        self.dir.path().join("feeds.db")
+    }
+
+    fn rows(&self) -> Option<u64> {
+        rows_sqlite(&self.sink(), TABLE)
+    }
+
+    async fn apply(&self, node: usize, feeds: usize) {
+        for feed in 0..feeds {
+            let flow = documents::flow(&self.feeds, feed, Way::Tcp, &documents::sqlite(&self.sink()));
+            self.fleet.api(node).patient(PATIENCE).put(&flow).await.expect("the flow is applied");
+        }
+    }
+
+    /// Waits until this node reports so many running flows, and new rows are stored.
+    async fn wait_until_running(&self, node: usize, feeds: usize) {
+        self.until("the flows run", async || {
+            let flows = self.fleet.api(node).flows().await.unwrap_or_default();
+            flows.values().filter(|flow| flow.state == "running").count() == feeds
+        })
+        .await;
+        let before = self.rows();
+        self.until("new rows are stored", async || self.rows() > before).await;
+    }
+
+    /// The status and body of `/readyz`; the status is 0 if there is no response.
+    async fn readyz(&self, node: usize) -> (u16, String) {
+        match self.fleet.api(node).call(Method::GET, "/readyz", None).await {
+            Ok(body) => (200, body),
+            Err(CallError::Refused { status, body, .. }) => (status, body),
+            Err(error) => (0, error.to_string()),
+        }
+    }
+
+    /// Runs a command against a node. Returns whether it succeeded, and all of its output.
+    fn cli(&self, node: usize, arguments: &[&str]) -> (bool, String) {
+        let plan = self.fleet.plan_of(node);
+        let mut command = Command::new(&plan.program);
+        command.args(arguments).env("TENURE_SERVER", plan.api.to_string()).envs(plan.env.iter().cloned());
+        let output = command.output().expect("the command runs");
+        (output.status.success(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into())
+    }
+
+    async fn wait_for_status(&self, node: usize, words: &[&str]) {
+        self.until(&format!("a line of `cluster status` has {words:?}"), async || {
+            let (_, output) = self.cli(node, &["cluster", "status"]);
+            output.lines().any(|line| words.iter().all(|word| line.contains(word)))
+        })
+        .await;
+    }
+
+    /// Waits until each fresh server sees the other two and names an old address with the cause, and checks that none
+    /// becomes ready, then or for a while afterwards.
+    async fn assert_blocked(&self, fresh: &[usize], old: usize, cause: &str) {
+        let old = self.fleet.plan_of(old).peer.to_string();
+        let is_explained = async || {
+            let mut explained = true;
+            for node in fresh {
+                let (status, body) = self.readyz(*node).await;
+                assert_ne!(status, 200, "a second cluster was bootstrapped\n{}", self.logs());
+                explained &= [&old, cause, "3 of 3"].iter().all(|words| body.contains(words));
+            }
+            explained
+        };
+        self.until(&format!("/readyz names {old} and {cause:?}"), &is_explained).await;
+        let since = Instant::now();
+        self.until("the servers have kept waiting", async || is_explained().await && since.elapsed() > CALM).await;
+    }
+
+    async fn until(&self, what: &str, mut condition: impl AsyncFnMut() -> bool) {
+        let start = Instant::now();
+        while !condition().await {
+            assert!(start.elapsed() < PATIENCE, "timed out waiting until {what}\n{}", self.logs());
+            sleep(Duration::from_millis(100)).await;
+        }
+    }
+
+    fn logs(&self) -> String {
+        let log = |node| format!("{}:\n{}", self.fleet.name(node), self.fleet.plan_of(node).last_words(10));
+        self.fleet.all().map(log).collect::<Vec<_>>().join("\n")
+    }
+}
+
+#[tokio::test]
+async fn fresh_servers_wait_for_silent_old_servers_and_then_join_them() {
+    let mut site = Site::new();
+    let old = site.three_voters().await;
+    site.apply(old[0], FEEDS).await;
+    site.wait_until_running(old[0], FEEDS).await;
+
+    old.iter().for_each(|node| site.fleet.freeze(*node).expect("the process is stopped"));
+    let fresh = site.plan_alike();
+    site.start(&fresh);
+    site.assert_blocked(&fresh, old[0], "do not respond").await;
+
+    old.iter().for_each(|node| site.fleet.thaw(*node).expect("the process continues"));
+    site.wait_until_ready(&fresh).await;
+    site.wait_until_running(fresh[0], FEEDS).await;
+}
+
+#[tokio::test]
+async fn fresh_servers_with_another_secret_never_bootstrap() {
+    let mut site = Site::new();
+    let old = site.plan(&[], &[]);
+    site.set_secret(&[old], OLD_SECRET);
+    site.serve(&[old]).await;
+    site.apply(old, FEEDS).await;
+
+    let fresh = site.plan_alike();
+    site.set_secret(&fresh, NEW_SECRET);
+    site.start(&fresh);
+    site.assert_blocked(&fresh, old, "another secret").await;
+
+    site.kill(&fresh);
+    site.set_secret(&fresh, OLD_SECRET);
+    site.serve(&fresh).await;
+    site.wait_until_running(fresh[0], FEEDS).await;
+}
+
+#[tokio::test]
+async fn a_server_that_meets_another_cluster_reports_it_and_is_not_ready() {
+    let mut site = Site::new();
+    let (one, other) = (site.plan(&[], &[]), site.plan(&[], &[]));
+    site.serve(&[one, other]).await;
+    site.kill(&[one]);
+    site.fleet.plan_mut(one).join = site.peers(&[other]);
+    site.start(&[one]);
+
+    let addr = site.fleet.plan_of(other).peer.to_string();
+    site.wait_for_status(one, &["another cluster", &addr]).await;
+    let (status, body) = site.readyz(one).await;
+    assert!(status == 503 && body.contains("another cluster"), "{status} {body}");
+
+    site.kill(&[other]);
+    site.wait_until_ready(&[one]).await;
+}
+
+#[tokio::test]
+async fn a_worker_exits_when_another_cluster_has_replaced_its_servers() {
+    let mut site = Site::new();
+    let server = site.plan(&["--role", "server"], &[]);
+    let worker = site.plan(&["--role", "worker"], &[server]);
+    site.serve(&[server, worker]).await;
+    site.kill(&[server]);
+    std::fs::remove_dir_all(&site.fleet.plan_of(server).data).expect("the data is removed");
+    site.start(&[server]);
+
+    let ended = site.fleet.process(worker).expect("a process").end_within(PATIENCE).await.expect("its status");
+    let log = site.fleet.plan_of(worker).last_words(3);
+    assert!(
+        ended.is_some_and(|status| status.code() == Some(1)) && log.contains("another cluster"),
+        "{ended:?}\n{log}"
+    );
+    // Its supervisor starts it again, and it joins the new cluster.
+    site.serve(&[worker]).await;
+}
+
+#[tokio::test]
+async fn suspend_stops_the_worker_of_an_old_cluster_although_the_flow_was_never_placed() {
+    let mut site = Site::new();
+    let old = site.plan(&["--role", "server"], &[]);
+    let worker = site.plan(&["--role", "worker"], &[old]);
+    site.serve(&[old, worker]).await;
+    site.apply(old, 1).await;
+    site.wait_until_running(old, 1).await;
+    site.kill(&[old]);
+    // A cluster's lineage is the second in which it was bootstrapped, and the new one must be later.
+    sleep(Duration::from_secs(1)).await;
+
+    // The worker never meets this cluster, which has no node that runs flows.
+    let new = site.plan(&["--role", "server"], &[]);
+    site.serve(&[new]).await;
+    site.apply(new, 1).await;
+    let before = site.rows();
+    site.until("the old worker writes more rows", async || site.rows() > before).await;
+
+    let (suspended, output) = site.cli(new, &["flow", "suspend", site.feeds.name(0)]);
+    assert!(suspended, "{output}");
+    let stored = site.rows().expect("the rows are counted");
+    sleep(CALM).await;
+    assert_eq!(site.rows(), Some(stored), "rows were written after `suspend` returned");
+}
+
+#[tokio::test]
+async fn servers_that_all_return_at_new_addresses_find_each_other() {
+    let mut site = Site::new();
+    let servers = site.three_voters().await;
+    site.apply(servers[0], FEEDS).await;
+    site.wait_until_running(servers[0], FEEDS).await;
+
+    // Chosen while the old ports are still in use.
+    let mut ports = Ports::new().expect("ports");
+    let peers: Vec<SocketAddr> = servers.iter().map(|_| ports.free().expect("a port")).collect();
+    site.kill(&servers);
+    for (node, peer) in servers.iter().zip(&peers) {
+        let plan = site.fleet.plan_mut(*node);
+        (plan.peer, plan.join) = (*peer, peers.clone());
+    }
+    site.serve(&servers).await;
+    site.wait_until_running(servers[0], FEEDS).await;
+}
+
+#[tokio::test]
+async fn cluster_status_says_why_a_member_cannot_be_reached() {
+    let mut site = Site::new();
+    let servers = site.three_voters().await;
+    site.kill(&servers[2..]);
+    let addr = site.fleet.plan_of(servers[2]).peer.to_string();
+    site.wait_for_status(servers[0], &[&addr, "refused"]).await;
+}
