@@ -12,7 +12,7 @@ use crate::{
     records::{core_revision, decode_watch},
 };
 
-/// How long the store may take for one call.
+/// How long the store may take for one call, with default settings.
 pub(super) const PATIENCE: Duration = Duration::from_secs(5);
 /// How often a change is tried that races with others.
 pub(super) const TRIES: usize = 5;
@@ -28,7 +28,7 @@ pub(super) async fn read<T: DeserializeOwned>(
 
 /// What the store holds under these prefixes now.
 pub(super) async fn read_all(world: &dyn World, store: &dyn Store, prefixes: Vec<Key>) -> Result<Snapshot, Refusal> {
-    match world.within(PATIENCE, store.read(prefixes)).await {
+    match world.within(store.scale_timeout(PATIENCE), store.read(prefixes)).await {
         Some(read) => read.map_err(|unavailable| Refusal::Unavailable(unavailable.why)),
         None => Err(Refusal::Unavailable("the store did not answer".to_owned())),
     }
@@ -42,7 +42,7 @@ pub(super) fn record<T: DeserializeOwned>(snapshot: &Snapshot, key: Key) -> Resu
 }
 
 pub(super) async fn commit(world: &dyn World, store: &dyn Store, txn: Txn) -> Result<Revision, Refusal> {
-    match world.within(PATIENCE, store.commit(txn)).await {
+    match world.within(store.scale_timeout(PATIENCE), store.commit(txn)).await {
         Some(Committed::Done(at)) => Ok(core_revision(at)),
         Some(Committed::Refused(_)) => Err(Refusal::Raced),
         Some(Committed::Unavailable(unavailable)) => Err(Refusal::Unavailable(unavailable.why)),

@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{read_model::ReadModel, records::plans};
 
-/// A commit without an answer for this long is unknown.
+/// A commit without an answer for this long is unknown. Scaled with the RPC timeout.
 const COMMIT_PATIENCE: Duration = Duration::from_secs(3);
 /// Time is looked at this often at the most, and this often at the least.
 const TICK_MIN: Duration = Duration::from_millis(5);
@@ -37,6 +37,7 @@ pub struct CoordinatorHandle {
     world: Arc<dyn Process>,
     inputs: mpsc::UnboundedSender<Input>,
     post: watch::Receiver<OfficeRole>,
+    resign_timeout: Duration,
 }
 
 impl CoordinatorHandle {
@@ -45,7 +46,7 @@ impl CoordinatorHandle {
         drop(self.inputs.send(Input::Resign));
         let mut post = self.post.clone();
         let retired = post.wait_for(|post| *post == OfficeRole::Retired);
-        drop((&*self.world as &dyn World).within(COMMIT_PATIENCE, retired).await);
+        drop((&*self.world as &dyn World).within(self.resign_timeout, retired).await);
     }
 
     /// What it is now.
@@ -66,6 +67,7 @@ pub fn start(
 ) -> CoordinatorHandle {
     let (inputs, inputs_in) = mpsc::unbounded_channel();
     let (post_out, post) = watch::channel(OfficeRole::Standby);
+    let resign_timeout = store.scale_timeout(COMMIT_PATIENCE);
     let shell = Shell {
         world: Arc::clone(&world),
         policy: settings.policy.clone(),
@@ -81,7 +83,7 @@ pub fn start(
         round: None,
     };
     critical_task::spawn(&world, "the coordinator's loop", shell.run(inputs_in, told));
-    CoordinatorHandle { world, inputs, post }
+    CoordinatorHandle { world, inputs, post, resign_timeout }
 }
 
 struct Shell {
@@ -193,7 +195,7 @@ impl Shell {
         self.world.spawn(Box::pin(async move {
             let mut last = Committed::Unknown("there was nothing to commit".to_owned());
             for txn in txns {
-                let answered = world.within(COMMIT_PATIENCE, store.commit(txn)).await;
+                let answered = world.within(store.scale_timeout(COMMIT_PATIENCE), store.commit(txn)).await;
                 last = answered.unwrap_or_else(|| Committed::Unknown("no answer in time".to_owned()));
                 if !matches!(last, Committed::Done(_)) {
                     debug!(committed = %last, "a coordinator's commit");

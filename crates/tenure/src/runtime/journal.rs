@@ -1,6 +1,8 @@
 //! The store in a database, as a node starts and finds it.
 
+mod admission;
 mod reach;
+mod waiting;
 mod workers;
 
 use std::{
@@ -11,7 +13,8 @@ use std::{
 };
 
 use tenure_core::session::Timing;
-use tenure_store_embedded::{AppInbox, Gate, Notifier, OpenGate, Transport};
+use tenure_store::TimeoutScale;
+use tenure_store_embedded::{AppInbox, Gate, Notifier, OpenGate, RaftTiming, Transport, WaitHook};
 use tenure_store_journal::{Hooks, Journal, Recovery, Settings};
 use tokio::time::sleep;
 use tracing::warn;
@@ -22,6 +25,7 @@ use crate::{
     records::{lineage, restore},
 };
 
+use waiting::WaitReporter;
 pub use workers::remote;
 
 /// How often it is looked which servers there are.
@@ -43,7 +47,8 @@ pub struct JournalServer {
 }
 
 impl JournalServer {
-    /// Starts a server. The application's frames go to the inbox's other end.
+    /// Starts a server. The application's frames go to the inbox's other end. While the start waits, `waiting` receives
+    /// the reason.
     ///
     /// # Errors
     /// What keeps it from starting, with the remedy.
@@ -52,6 +57,7 @@ impl JournalServer {
         database: &config::JournalDatabase,
         transport: Arc<dyn Transport>,
         capacity: usize,
+        waiting: &WaitHook,
     ) -> Result<(Arc<JournalServer>, AppInbox), StartError> {
         let peer = options.peer.to_string();
         let listener = transport.listen(&peer).await.map_err(|error| match error.kind() {
@@ -61,7 +67,9 @@ impl JournalServer {
             _ => StartError(format!("the peer address {peer}: {error}")),
         })?;
         let addr = options.told(listener.addr().map_err(|error| StartError(error.to_string()))?);
-        let (driver, place) = reach::table(options, database).await?;
+        let mut waiting = WaitReporter::new(waiting);
+        let (driver, place) = reach::table(options, database, &mut waiting).await?;
+        admission::wait_until_accepted(&driver, &*transport, &addr, &options.timing, &mut waiting).await;
         let notifier = Arc::new(Notifier::new(Arc::clone(&transport)));
         let tell = Arc::clone(&notifier);
         let settings = Settings {
@@ -71,6 +79,7 @@ impl JournalServer {
             },
             ..Settings::new(options.name.as_str(), addr, recovery(&options.timing))
         };
+        let settings = settings.scaled(TimeoutScale::new(options.timing.rpc_timeout));
         let journal = Journal::open(driver, settings).await.map_err(|error| StartError(format!("store: {error}")))?;
         let (app, inbox) = AppInbox::new(capacity);
         let (listed, nudged) = (journal.clone(), journal.clone());
@@ -127,6 +136,21 @@ async fn keep_up(server: std::sync::Weak<JournalServer>, notifier: Arc<Notifier>
         }
         drop(server);
         sleep(LOOK).await;
+    }
+}
+
+/// The timing of connections between nodes, with every timeout following the node's RPC timeout.
+pub fn raft_timing(timing: &Timing) -> RaftTiming {
+    let (scale, defaults) = (TimeoutScale::new(timing.rpc_timeout), RaftTiming::default());
+    RaftTiming {
+        heartbeat: timing.heartbeat,
+        election_min: timing.election_min,
+        election_max: timing.election_max,
+        rpc: timing.rpc_timeout,
+        connect: scale.apply(defaults.connect),
+        offer: scale.apply(defaults.offer),
+        commit: scale.apply(defaults.commit),
+        ..defaults
     }
 }
 

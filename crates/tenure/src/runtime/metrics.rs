@@ -59,16 +59,21 @@ impl Metrics {
     }
 }
 
-/// A store that counts the commits sent through it.
+/// A store that counts the commits sent through it, and gives its callers the node's timeouts.
 pub struct Metered {
     inner: Arc<dyn tenure_store::Store>,
     metrics: Metrics,
+    scale: tenure_store::TimeoutScale,
 }
 
 impl Metered {
     /// Counts what goes to `inner`.
-    pub fn over(inner: Arc<dyn tenure_store::Store>, metrics: Metrics) -> Arc<dyn tenure_store::Store> {
-        Arc::new(Metered { inner, metrics })
+    pub fn over(
+        inner: Arc<dyn tenure_store::Store>,
+        metrics: Metrics,
+        rpc_timeout: std::time::Duration,
+    ) -> Arc<dyn tenure_store::Store> {
+        Arc::new(Metered { inner, metrics, scale: tenure_store::TimeoutScale::new(rpc_timeout) })
     }
 }
 
@@ -111,5 +116,9 @@ impl tenure_store::Store for Metered {
     fn revoke(&self, lease: tenure_store::LeaseId) -> futures_util::future::BoxFuture<'_, tenure_store::Committed> {
         self.metrics.commits.inc();
         self.inner.revoke(lease)
+    }
+
+    fn scale_timeout(&self, default: std::time::Duration) -> std::time::Duration {
+        self.scale.apply(default)
     }
 }

@@ -32,7 +32,7 @@ pub struct FlowWrite {
 
 /// How many commits may be under way at once.
 const COMMITS_MAX: usize = 4;
-/// A commit without an answer for this long is unknown.
+/// A commit without an answer for this long is unknown. Scaled with the RPC timeout.
 const COMMIT_PATIENCE: Duration = Duration::from_secs(3);
 
 /// Commits letters until every sender is gone; `answer` hears of each.
@@ -120,7 +120,7 @@ fn joined(envelope: &[FlowWrite]) -> Txn {
 }
 
 async fn commit(world: &dyn World, store: &dyn Store, txn: Txn) -> Committed {
-    let answered = world.within(COMMIT_PATIENCE, store.commit(txn)).await;
+    let answered = world.within(store.scale_timeout(COMMIT_PATIENCE), store.commit(txn)).await;
     answered.unwrap_or_else(|| Committed::Unknown("no answer in time".to_owned()))
 }
 

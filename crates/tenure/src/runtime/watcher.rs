@@ -3,7 +3,12 @@
 use std::{sync::Arc, time::Duration};
 
 use tenure_connect::world::World;
-use tenure_core::{cluster_state::Fact, id::Revision, mirror::WatchEvent, session::StallDetector};
+use tenure_core::{
+    cluster_state::Fact,
+    id::Revision,
+    mirror::WatchEvent,
+    session::{STALLED_AFTER, StallDetector},
+};
 use tenure_store::{Change, Key, Store, Watch};
 use tokio::sync::{mpsc, watch};
 use tracing::warn;
@@ -96,7 +101,9 @@ impl Watcher {
 
     fn doubt(&mut self) {
         let now = self.world.now();
-        self.hearing.expect(now, *self.committed.borrow());
+        // With a slow store, the server behind the watch learns of a commit later, so the wait starts later.
+        let allowance = self.store.scale_timeout(STALLED_AFTER).saturating_sub(STALLED_AFTER);
+        self.hearing.expect(now.after(allowance), *self.committed.borrow());
         if self.hearing.must_reopen(now) {
             warn!("the watch on {} is behind what the store has committed; opening it again", self.what);
             self.watch = None;
@@ -106,7 +113,6 @@ impl Watcher {
 
 #[cfg(test)]
 mod tests {
-    use tenure_core::session::STALLED_AFTER;
     use tenure_store::{Committed, Txn, memory::Memory};
     use tokio::{runtime::Handle, time::timeout};
 

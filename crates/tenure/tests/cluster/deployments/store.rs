@@ -1,1 +1,358 @@
-//! To be written.
+//! A store in a database that is slow, throttles or rejects requests, and servers whose secret has changed.
+
+use std::{
+    collections::BTreeSet,
+    process::Command,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+
+use axum::{
+    Json, Router,
+    body::Bytes,
+    http::{HeaderMap, StatusCode},
+};
+use serde_json::{Value, json};
+use tenure::identity::http;
+use tenure_fleet::feeds::FeedPlan;
+use tenure_testbed::{dynamodb::DynamoDbLocal, server::Postgres};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::{TcpListener, TcpStream},
+    sync::mpsc,
+    time::{Instant, sleep, sleep_until},
+};
+
+use crate::support::cluster::{Bed, PATIENCE, figure, program, until};
+
+const FEEDS: usize = 6;
+
+/// Runs the program, and returns all that it prints.
+fn output(command: &mut Command) -> String {
+    let output = command.output().expect("the program runs");
+    String::from_utf8([output.stdout, output.stderr].concat()).expect("text")
+}
+
+/// Waits until `tenure cluster status` shows this text.
+async fn status_shows(bed: &Bed, node: usize, text: &str) {
+    let (server, begin) = (format!("http://{}", bed.fleet.api(node).address()), Instant::now());
+    loop {
+        let status = output(Command::new(program()).args(["cluster", "status", "--server", &server]));
+        if status.contains(text) {
+            return;
+        }
+        assert!(begin.elapsed() < PATIENCE, "{text:?} is missing in:\n{status}");
+        sleep(Duration::from_millis(200)).await;
+    }
+}
+
+/// Applies the flow of a feed, with retries.
+async fn apply(bed: &mut Bed, feed: usize) {
+    let (api, document) = (bed.api(), bed.document(feed));
+    until("the flow is applied", PATIENCE, || async { api.put(&document).await.is_ok() }).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn slow_writes_within_the_rpc_timeout_keep_connections_and_start_new_flows() {
+    const TIMING: &[&str] = &["--session-ttl", "30s", "--session-valid", "20s", "--rpc-timeout", "4s"];
+    let store = Postgres::start();
+    let url = store.database();
+    let mut bed = Bed::in_database(url.clone(), TIMING, &FeedPlan::new(FEEDS + 1));
+    bed.add("all").await;
+    bed.add("all").await;
+    bed.run_feeds(0..FEEDS).await;
+    let connections =
+        || store.sql(&url, "SELECT pid FROM pg_stat_activity WHERE application_name LIKE 'tenure/%' ORDER BY pid");
+    let (before, since) = (connections(), bed.server.now());
+    store.sql(
+        &url,
+        "CREATE FUNCTION slowly() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(1); RETURN NEW; END'; \
+         CREATE TRIGGER slowly BEFORE INSERT OR UPDATE ON tenure_journal FOR EACH ROW EXECUTE FUNCTION slowly()",
+    );
+
+    apply(&mut bed, FEEDS).await;
+    bed.even().await;
+    assert_eq!(connections(), before, "no connection was given up");
+    assert_eq!(bed.left_since(since), BTreeSet::new(), "no feed lost its reader");
+}
+
+/// A TCP proxy that can delay every response by one second.
+#[derive(Default)]
+struct SlowLink {
+    is_slow: AtomicBool,
+    connections: AtomicUsize,
+}
+
+impl SlowLink {
+    /// Returns the proxy and its port.
+    async fn to(port: u16) -> (Arc<SlowLink>, u16) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let (link, own_port) = (Arc::new(SlowLink::default()), listener.local_addr().expect("an address").port());
+        let accepting = Arc::clone(&link);
+        tokio::spawn(async move {
+            while let Ok((client, _)) = listener.accept().await {
+                accepting.connections.fetch_add(1, Ordering::Relaxed);
+                let server = TcpStream::connect(("127.0.0.1", port)).await.expect("the database");
+                tokio::spawn(Arc::clone(&accepting).forward(client, server));
+            }
+        });
+        (link, own_port)
+    }
+
+    async fn forward(self: Arc<SlowLink>, mut client: TcpStream, mut server: TcpStream) {
+        let ((mut from_client, mut to_client), (mut from_server, mut to_server)) = (client.split(), server.split());
+        let (delay, mut delayed) = mpsc::unbounded_channel();
+        let receive = async {
+            let mut buffer = vec![0; 16 * 1024];
+            while let Ok(length @ 1..) = from_server.read(&mut buffer).await {
+                let due = Instant::now() + Duration::from_secs(self.is_slow.load(Ordering::Relaxed).into());
+                delay.send((due, buffer[..length].to_vec())).expect("the receiver lives as long");
+            }
+        };
+        let deliver = async {
+            while let Some((due, bytes)) = delayed.recv().await {
+                sleep_until(due).await;
+                if to_client.write_all(&bytes).await.is_err() {
+                    return;
+                }
+            }
+        };
+        tokio::select! {
+            _closed = tokio::io::copy(&mut from_client, &mut to_server) => (),
+            () = receive => (),
+            () = deliver => (),
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_longer_session_alone_is_enough_for_a_database_that_responds_slowly() {
+    let store = Postgres::start();
+    let (link, port) = SlowLink::to(store.port()).await;
+    let url = store.database().replace(&format!(":{}/", store.port()), &format!(":{port}/"));
+    let mut bed = Bed::in_database(url, &["--session-ttl", "30s"], &FeedPlan::new(FEEDS + 1));
+    bed.add("all").await;
+    bed.add("worker").await;
+    let frozen = bed.add("all").await;
+    bed.run_feeds(0..FEEDS).await;
+    let before = bed.even().await;
+    let orphaned = bed.of(&before, frozen);
+
+    let (logins, begin) = (link.connections.load(Ordering::Relaxed), Instant::now());
+    link.is_slow.store(true, Ordering::Relaxed);
+    // A frozen process keeps its ports open, so its flows move only when its lease expires.
+    bed.fleet.freeze(frozen).expect("the process is stopped");
+    apply(&mut bed, FEEDS).await;
+    let after = bed.even().await;
+    figure(format!(
+        "with responses after 1 s, a new flow and those of a frozen node run after {:.1?}",
+        begin.elapsed()
+    ));
+    for (id, flow) in before.iter().filter(|(id, _)| !orphaned.contains(*id)) {
+        assert_eq!(after[id].token, flow.token, "the session that holds {id} was kept");
+    }
+    assert!(logins > 0);
+    assert_eq!(link.connections.load(Ordering::Relaxed), logins, "nobody logged in again");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cluster_status_names_a_rejected_login_and_a_dropped_table() {
+    let store = Postgres::start();
+    let url = store.database();
+    store.sql(&url, "CREATE ROLE keeper LOGIN SUPERUSER");
+    let mut bed = Bed::in_database(url.replace("postgres@", "keeper@"), &[], &FeedPlan::new(1));
+    let node = bed.add("all").await;
+
+    store.sql(&url, "ALTER ROLE keeper NOLOGIN");
+    store.sql(&url, "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'keeper'");
+    status_shows(&bed, node, "is not permitted to log in").await;
+
+    store.sql(&url, "DROP TABLE tenure_journal; ALTER ROLE keeper LOGIN");
+    status_shows(&bed, node, "does not exist").await;
+    let logged = || async { bed.fleet.plan_of(node).last_words(usize::MAX).contains("does not exist") };
+    until("the new error is logged", PATIENCE, logged).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_server_with_another_secret_waits_while_the_old_servers_run() {
+    let [old, new, third] = ["a", "b", "c"].map(|letter| format!("0123456789abcdefghijklmnopqrstuvwxyz-{letter}"));
+    let store = Postgres::start();
+    let mut bed = Bed::in_database(store.database(), &[], &FeedPlan::new(1));
+    let plan = |bed: &mut Bed, secret: &str| {
+        let node = bed.plan("all");
+        bed.fleet.plan_mut(node).env.push(("TENURE_SECRET".to_owned(), secret.to_owned()));
+        node
+    };
+    let first = plan(&mut bed, &old);
+    bed.start(first).await;
+
+    let changed = plan(&mut bed, &new);
+    bed.fleet.start(changed).expect("the process starts");
+    let (client, url) =
+        (http::plain().build().expect("a client"), format!("http://{}/readyz", bed.fleet.api(changed).address()));
+    until("/readyz names the cause and the fix", PATIENCE, || async {
+        let Ok(response) = client.get(&url).send().await else { return false };
+        assert!(!response.status().is_success(), "a server with another secret is ready");
+        response.text().await.is_ok_and(|text| text.contains("another secret") && text.contains("NEW OLD"))
+    })
+    .await;
+
+    // The documented rotation: both secrets everywhere, and then only the new one.
+    let both = plan(&mut bed, &format!("{new} {old}"));
+    bed.start(both).await;
+    assert!(!bed.fleet.api(changed).is_ready().await, "the first server still rejects the new secret");
+    bed.kill(first);
+    bed.fleet.ready(changed, PATIENCE).await.expect("all running servers accept the new secret");
+
+    // The lease rows of servers that were killed do not block.
+    bed.kill(both);
+    bed.kill(changed);
+    let last = plan(&mut bed, &third);
+    bed.start(last).await;
+}
+
+/// What the proxy in front of DynamoDB Local does.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+enum Mode {
+    #[default]
+    Forward,
+    Throttle,
+    InternalError,
+    DenyTransactions,
+    /// Describes the table as a global table with this consistency.
+    Global(&'static str),
+}
+
+#[derive(Default)]
+struct DynamoDbProxy {
+    mode: Mutex<Mode>,
+    /// The operation and parameters of each request.
+    requests: Mutex<Vec<(String, Value)>>,
+}
+
+impl DynamoDbProxy {
+    /// Returns the proxy, and a cluster with one node that is planned to use it.
+    async fn with_cluster(local: &DynamoDbLocal) -> (Arc<DynamoDbProxy>, Bed, usize) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let endpoint = listener.local_addr().expect("an address");
+        let proxy = Arc::new(DynamoDbProxy::default());
+        let (serving, url, client) = (Arc::clone(&proxy), local.url(), http::plain().build().expect("a client"));
+        let router = Router::new().fallback(async move |headers: HeaderMap, body: Bytes| {
+            let (status, response) = serving.respond(client.post(&url), headers, body).await;
+            (status, Json(response))
+        });
+        tokio::spawn(async move { axum::serve(listener, router).await });
+
+        let store = format!("dynamodb://tenure?region=eu-west-1&endpoint=http://{endpoint}");
+        let mut bed = Bed::in_database(store, &[], &FeedPlan::new(1));
+        let node = bed.plan("all");
+        let keys = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"].map(|name| (name.to_owned(), "local".to_owned()));
+        bed.fleet.plan_mut(node).env.extend(keys);
+        (proxy, bed, node)
+    }
+
+    async fn respond(&self, forward: reqwest::RequestBuilder, headers: HeaderMap, body: Bytes) -> (StatusCode, Value) {
+        let target = headers["x-amz-target"].to_str().expect("text");
+        let operation = target.rsplit('.').next().expect("an operation").to_owned();
+        self.requests.lock().unwrap().push((operation.clone(), serde_json::from_slice(&body).expect("JSON")));
+        let mode = *self.mode.lock().unwrap();
+        let error = |status, name: &str| (status, json!({ "__type": format!("x#{name}"), "message": "by the test" }));
+        match mode {
+            Mode::Throttle => return error(StatusCode::BAD_REQUEST, "ThrottlingException"),
+            Mode::InternalError => return error(StatusCode::INTERNAL_SERVER_ERROR, "InternalServerError"),
+            Mode::DenyTransactions if operation == "TransactWriteItems" => {
+                return error(StatusCode::BAD_REQUEST, "AccessDeniedException");
+            }
+            Mode::Forward | Mode::DenyTransactions | Mode::Global(_) => (),
+        }
+        let response = forward.headers(headers).body(body).send().await.expect("DynamoDB Local responds");
+        let (status, mut response) = (response.status(), response.json::<Value>().await.expect("JSON"));
+        if let (Mode::Global(consistency), Some(table)) = (mode, response.get_mut("Table")) {
+            table["MultiRegionConsistency"] = json!(consistency);
+            table["Replicas"] = json!([{ "RegionName": "eu-west-2" }]);
+        }
+        (status, response)
+    }
+
+    fn set(&self, mode: Mode) {
+        *self.mode.lock().unwrap() = mode;
+    }
+
+    async fn requests_per_second(&self) -> f64 {
+        let count = || self.requests.lock().unwrap().len();
+        let (before, begin) = (count(), Instant::now());
+        sleep(Duration::from_secs(3)).await;
+        (count() - before) as f64 / begin.elapsed().as_secs_f64()
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_failing_dynamodb_table_gets_no_more_requests_than_at_rest() {
+    /// Five polls of the leases, five of the log, and a renewal with its read. A busy machine sends fewer.
+    const AT_REST: f64 = 12.0;
+    let local = DynamoDbLocal::start();
+    let (proxy, mut bed, node) = DynamoDbProxy::with_cluster(&local).await;
+    bed.start(node).await;
+    for (mode, error) in [(Mode::Throttle, "ThrottlingException"), (Mode::InternalError, "InternalServerError")] {
+        proxy.set(mode);
+        // The first retries are quick by design.
+        let (first, later) = (proxy.requests_per_second().await, proxy.requests_per_second().await);
+        figure(format!("{mode:?}: {first:.1} requests a second at first, then {later:.1}; {AT_REST} at rest"));
+        assert!(later <= AT_REST * 1.25, "{mode:?}: {later:.1} requests a second");
+        status_shows(&bed, node, error).await;
+    }
+    proxy.set(Mode::Forward);
+    apply(&mut bed, 0).await;
+    bed.even().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_missing_dynamodb_permission_is_named_in_the_log_and_the_status() {
+    let local = DynamoDbLocal::start();
+    let (proxy, mut bed, node) = DynamoDbProxy::with_cluster(&local).await;
+    bed.start(node).await;
+    proxy.set(Mode::DenyTransactions);
+    let (api, document) = (bed.api(), bed.document(0));
+    let is_named = || async { api.put(&document).await.is_err_and(|error| error.to_string().contains("AccessDenied")) };
+    until("the response to a change names the error", PATIENCE, is_named).await;
+    // The error is reported for as long as somebody tries to write.
+    tokio::spawn(async move {
+        while api.put(&document).await.is_err() {
+            sleep(Duration::from_millis(100)).await;
+        }
+    });
+    status_shows(&bed, node, "AccessDeniedException").await;
+    let log = || bed.fleet.plan_of(node).last_words(usize::MAX);
+    until("the error is logged", PATIENCE, || async { log().contains("AccessDeniedException") }).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_dynamodb_table_is_protected_and_a_strongly_consistent_global_table_is_rejected() {
+    let local = DynamoDbLocal::start();
+    let (proxy, mut bed, node) = DynamoDbProxy::with_cluster(&local).await;
+    proxy.set(Mode::Global("EVENTUAL"));
+    bed.start(node).await;
+    let created = proxy.requests.lock().unwrap().iter().find(|(operation, _)| operation == "CreateTable").cloned();
+    assert_eq!(created.expect("the table was created").1["DeletionProtectionEnabled"], true);
+    let log = bed.fleet.plan_of(node).last_words(usize::MAX);
+    assert!(log.contains("a global table with replicas in eu-west-2"), "{log}");
+
+    bed.kill(node);
+    proxy.set(Mode::Global("STRONG"));
+    bed.fleet.start(node).expect("the process starts");
+    let status = bed.fleet.process(node).expect("a process").end_within(PATIENCE).await.expect("its status");
+    let log = bed.fleet.plan_of(node).last_words(5);
+    assert!(status.is_some_and(|status| !status.success()) && log.contains("MultiRegionConsistency STRONG"), "{log}");
+}
+
+#[test]
+fn the_printed_policy_names_the_partition_of_the_region() {
+    for (region, partition) in [("eu-west-1", "aws"), ("us-gov-west-1", "aws-us-gov"), ("cn-north-1", "aws-cn")] {
+        let schema = output(Command::new(program()).args(["schema", "store", "dynamodb"]).env("AWS_REGION", region));
+        assert!(schema.contains(&format!("\"arn:{partition}:dynamodb:")), "{schema}");
+        assert!(schema.contains("--deletion-protection-enabled"), "{schema}");
+    }
+}

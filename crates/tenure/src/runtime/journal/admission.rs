@@ -1,0 +1,148 @@
+//! Keeps a server with the wrong secret out of a running cluster.
+//!
+//! The database does not know the cluster's secret, so such a server could open the journal, become ready and replace the
+//! working servers in a rolling deployment, although it can reach no other node and open no sealed secret.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use tenure_core::session::Timing;
+use tenure_store::TimeoutScale;
+use tenure_store_embedded::{Probed, Transport, probe};
+use tenure_store_journal::{ServerLease, driver::Driver, lease_tags};
+use tokio::time::{Instant, sleep};
+use tracing::Level;
+
+use super::waiting::WaitReporter;
+
+/// Servers that are gone delay a start by at most this.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Returns when no server that still renews leases rejects this one.
+pub(super) async fn wait_until_accepted(
+    driver: &Arc<dyn Driver>,
+    transport: &dyn Transport,
+    own_addr: &str,
+    timing: &Timing,
+    waiting: &mut WaitReporter,
+) {
+    let mut rejections = Rejections::default();
+    loop {
+        let reason = match lease_tags(Arc::clone(driver), TimeoutScale::new(timing.rpc_timeout)).await {
+            Ok(servers) => {
+                let others = servers.into_iter().filter(|(server, _)| server.addr != own_addr);
+                let probes = others.map(|(server, tags)| async move {
+                    let probed = probe(transport, &server.addr, PROBE_TIMEOUT).await;
+                    Observation { server, tags, probed }
+                });
+                let observations = join_all(probes).await;
+                let now = Instant::now();
+                rejections.update(observations, now);
+                let Some(reason) = rejections.reason_to_wait(now, timing.ttl) else { return };
+                reason
+            }
+            Err(failed) => format!("cannot read the list of servers from the store: {failed}; retrying"),
+        };
+        waiting.report(Level::WARN, &reason);
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// A server that the lease rows name, the tags of those rows, and its response to a probe.
+struct Observation {
+    server: ServerLease,
+    tags: BTreeSet<u64>,
+    probed: Probed,
+}
+
+/// The servers that reject this one.
+#[derive(Default)]
+struct Rejections(BTreeMap<ServerLease, Rejection>);
+
+struct Rejection {
+    why: String,
+    tags: BTreeSet<u64>,
+    /// When a renewal was last seen, or else the first rejection.
+    since: Instant,
+    /// Whether a renewal has been seen. Otherwise the rows may be stale, and the address another process's by now.
+    is_renewing: bool,
+}
+
+impl Rejections {
+    fn update(&mut self, observations: Vec<Observation>, now: Instant) {
+        let mut before = std::mem::take(&mut self.0);
+        for Observation { server, tags, probed } in observations {
+            let earlier = before.remove(&server).map(|earlier| match tags.is_subset(&earlier.tags) {
+                true => earlier,
+                false => Rejection { tags: tags.clone(), since: now, is_renewing: true, ..earlier },
+            });
+            let rejection = match (probed, earlier) {
+                (Probed::Rejected(why), Some(earlier)) => Some(Rejection { why, ..earlier }),
+                (Probed::Rejected(why), None) => Some(Rejection { why, tags, since: now, is_renewing: false }),
+                // One probe that times out must not let this server in.
+                (Probed::Silent(_), earlier) => earlier.filter(|earlier| earlier.is_renewing),
+                (Probed::Member(_) | Probed::Newcomer, _) => None,
+            };
+            self.0.extend(rejection.map(|rejection| (server, rejection)));
+        }
+    }
+
+    /// Rows that have not changed for a session's `ttl` are stale, and do not block.
+    fn reason_to_wait(&self, now: Instant, ttl: Duration) -> Option<String> {
+        let current = self.0.iter().filter(|(_, rejection)| now - rejection.since < ttl);
+        let (ServerLease { addr, name }, Rejection { why, is_renewing, .. }) =
+            current.min_by_key(|(_, rejection)| !rejection.is_renewing)?;
+        Some(match is_renewing {
+            true => format!(
+                "this server has another secret than the running server {name} at {addr} ({why}), so it does not open the \
+                 store. Start it with the cluster's secret; to change the secret, first give every node both \
+                 (TENURE_SECRET=\"NEW OLD\")"
+            ),
+            false => format!(
+                "{addr} rejects this server ({why}); waiting up to {ttl:?} to see whether {name} still runs there"
+            ),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Whether the start waits after each observation: its second, the tag of the lease row, and the probe's result.
+    fn waits<const N: usize>(steps: [(u64, u64, Probed); N]) -> [bool; N] {
+        let (begin, mut rejections) = (Instant::now(), Rejections::default());
+        steps.map(|(second, tag, probed)| {
+            let now = begin + Duration::from_secs(second);
+            let server = ServerLease { addr: "old:7071".to_owned(), name: "old".to_owned() };
+            rejections.update(vec![Observation { server, tags: BTreeSet::from([tag]), probed }], now);
+            rejections.reason_to_wait(now, Duration::from_secs(5)).is_some()
+        })
+    }
+
+    fn rejected() -> Probed {
+        Probed::Rejected("it has another secret than this node".to_owned())
+    }
+
+    fn silent() -> Probed {
+        Probed::Silent("timed out".to_owned())
+    }
+
+    #[test]
+    fn stale_rows_do_not_block() {
+        assert_eq!(waits([(0, 1, silent())]), [false]);
+        assert_eq!(waits([(0, 1, rejected()), (4, 1, rejected()), (5, 1, rejected())]), [true, true, false]);
+    }
+
+    #[test]
+    fn a_server_that_rejects_blocks_until_it_stops_renewing_or_accepts() {
+        let steps = [(0, 1, rejected()), (9, 2, rejected()), (20, 3, silent()), (25, 3, silent())];
+        assert_eq!(waits(steps), [true, true, true, false]);
+        assert_eq!(waits([(0, 1, rejected()), (1, 2, rejected()), (2, 3, Probed::Member(7))]), [true, true, false]);
+    }
+}

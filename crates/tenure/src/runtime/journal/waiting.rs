@@ -1,0 +1,34 @@
+//! Reports why the start of a node is waiting.
+
+use std::time::Duration;
+
+use tenure_store_embedded::WaitHook;
+use tokio::time::Instant;
+use tracing::Level;
+
+use crate::runtime::stderr;
+
+/// A reason that has not changed is logged again at this interval.
+const LOG_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Passes each reason to `/readyz` and to the log.
+#[derive(Default)]
+pub(super) struct WaitReporter {
+    hook: WaitHook,
+    last: String,
+    logged_at: Option<Instant>,
+}
+
+impl WaitReporter {
+    pub(super) fn new(hook: &WaitHook) -> WaitReporter {
+        WaitReporter { hook: hook.clone(), ..WaitReporter::default() }
+    }
+
+    pub(super) fn report(&mut self, level: Level, reason: &str) {
+        if self.last != reason || self.logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+            stderr::say(level, format_args!("{reason}"));
+            self.logged_at = Some(Instant::now());
+        }
+        self.hook.report(reason, &mut self.last);
+    }
+}
