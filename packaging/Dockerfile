@@ -11,8 +11,11 @@ COPY LICENSE THIRD-PARTY-NOTICES /usr/share/doc/tenure/
 RUN tenure --version
 USER 7070:7070
 ENV TENURE_DATA=/var/lib/tenure
-# No VOLUME: on ECS a node takes its disk for a lasting one if it is not the container's own.
+# ECS gives a volume this directory's owner only if it is declared here. A read-only root file system needs that.
+VOLUME ["/var/lib/tenure"]
 WORKDIR /var/lib/tenure
+# Liveness only: Docker Swarm hides a container from its peers until it is healthy, and servers need peers to become
+# ready. ECS and Kubernetes ignore this line. The files in deploy/ check readiness.
 HEALTHCHECK --start-period=30s CMD ["tenure", "health"]
 ENTRYPOINT ["tenure"]
 CMD ["up"]

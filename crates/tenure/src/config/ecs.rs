@@ -2,7 +2,7 @@
 
 use std::{
     net::{IpAddr, SocketAddr},
-    path::Path,
+    path::{self, Path, PathBuf},
     time::Duration,
 };
 
@@ -26,6 +26,9 @@ const AGAIN: Duration = Duration::from_millis(300);
 struct Task {
     #[serde(rename = "TaskARN")]
     arn: String,
+    family: String,
+    revision: String,
+    launch_type: String,
     availability_zone: Option<String>,
     containers: Vec<Container>,
 }
@@ -34,6 +37,15 @@ struct Task {
 #[serde(rename_all = "PascalCase", default)]
 struct Container {
     networks: Vec<Network>,
+    volumes: Vec<Volume>,
+}
+
+#[derive(Deserialize, Default, Debug)]
+#[serde(rename_all = "PascalCase", default)]
+struct Volume {
+    /// Empty for a directory of the host.
+    docker_name: String,
+    destination: PathBuf,
 }
 
 #[derive(Deserialize, Default, Debug)]
@@ -45,6 +57,36 @@ struct Network {
     v4: Vec<IpAddr>,
     #[serde(rename = "IPv6Addresses")]
     v6: Vec<IpAddr>,
+}
+
+impl Task {
+    /// Whether the directory `data`, which is on a disk of this kind, is deleted when the task stops.
+    fn is_ephemeral(&self, data: &Path, disk: Disk) -> bool {
+        match disk {
+            Disk::Layers => true,
+            Disk::Network => false,
+            // A replacement task on Fargate never gets its predecessor's local volumes.
+            Disk::Local | Disk::Fuse => self.launch_type == "FARGATE" || self.is_on_task_volume(data),
+        }
+    }
+
+    /// The metadata do not mark this container, so every container's volume at the innermost mount point must agree.
+    fn is_on_task_volume(&self, data: &Path) -> bool {
+        let volumes = self.containers.iter().flat_map(|container| &container.volumes);
+        let above = volumes.filter(|volume| data.starts_with(&volume.destination));
+        let innermost = above.clone().map(|volume| &volume.destination).max();
+        innermost.is_some_and(|mount_point| {
+            above.filter(|volume| volume.destination == *mount_point).all(|volume| self.owns(volume))
+        })
+    }
+
+    /// Docker names an anonymous volume, such as the image's `VOLUME`, with 64 hexadecimal digits. The ECS agent names a
+    /// volume whose scope is the task after the task definition.
+    fn owns(&self, volume: &Volume) -> bool {
+        let name = &volume.docker_name;
+        let is_anonymous = name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
+        is_anonymous || name.starts_with(&format!("ecs-{}-{}-", self.family, self.revision))
+    }
 }
 
 /// Completes the settings with what the task knows of itself, if this is one.
@@ -91,7 +133,8 @@ impl RawConfig {
             self.advertise = self.advertise.take().or(own.map(IpAddr::to_string));
         }
         let data = self.data.as_deref().unwrap_or(Path::new(DATA));
-        self.ephemeral = self.ephemeral.or(Some(Disk::under(data) == Disk::Layers));
+        let data = path::absolute(data).unwrap_or_else(|_| data.to_owned());
+        self.ephemeral = self.ephemeral.or_else(|| Some(task.is_ephemeral(&data, Disk::under(&data))));
     }
 
     /// Whether it listens on addresses that others cannot be told.
@@ -103,6 +146,8 @@ impl RawConfig {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     const TASK: &str = r#"{ "Cluster": "default",
@@ -128,6 +173,45 @@ mod tests {
             RawConfig { name: text("n"), advertise: text("h"), label: Some(vec!["zone=a".to_owned()]), ..everywhere };
         let kept = RawConfig { ephemeral: completed(said.clone(), TASK).ephemeral, ..said };
         assert_eq!(completed(kept.clone(), TASK), kept);
+    }
+
+    #[test]
+    fn data_on_fargate_is_ephemeral_unless_it_is_on_a_network_file_system_or_the_setting_is_off() {
+        let task: Task = serde_json::from_str(TASK).unwrap();
+        assert!(task.is_ephemeral(Path::new("/data"), Disk::Local));
+        assert!(!task.is_ephemeral(Path::new("/data"), Disk::Network));
+        assert_eq!(completed(RawConfig::default(), TASK).ephemeral, Some(true));
+        assert_eq!(
+            completed(RawConfig { ephemeral: Some(false), ..RawConfig::default() }, TASK).ephemeral,
+            Some(false)
+        );
+    }
+
+    #[test]
+    fn data_on_ec2_is_ephemeral_only_if_its_volume_belongs_to_the_task() {
+        let anonymous = "0f".repeat(32);
+        let anonymous = anonymous.as_str();
+        let is_ephemeral = |volumes: &[(&str, &str)], disk| {
+            let container =
+                |(name, at): &(&str, &str)| json!({ "Volumes": [{ "DockerName": name, "Destination": at }] });
+            let containers: Vec<_> = volumes.iter().map(container).collect();
+            let task = json!({ "Family": "feeds", "Revision": "26", "LaunchType": "EC2", "Containers": containers });
+            serde_json::from_value::<Task>(task).unwrap().is_ephemeral(Path::new("/data/node"), disk)
+        };
+        assert!(is_ephemeral(&[], Disk::Layers));
+        for (volumes, expected) in [
+            (&[][..], false),
+            (&[(anonymous, "/data")], true),
+            (&[("ecs-feeds-26-data-c2a8e1f0", "/data/node")], true),
+            (&[("shared", "/data")], false),
+            (&[("", "/data")], false),
+            (&[(anonymous, "/data/no")], false),
+            (&[(anonymous, "/data"), ("shared", "/data/node")], false),
+            (&[(anonymous, "/data/node"), ("shared", "/data")], true),
+            (&[(anonymous, "/data"), ("shared", "/data")], false),
+        ] {
+            assert_eq!(is_ephemeral(volumes, Disk::Local), expected, "{volumes:?}");
+        }
     }
 
     #[test]
