@@ -4,6 +4,7 @@ mod bank;
 mod chaos;
 mod conda;
 mod debian;
+mod deploy;
 mod dist;
 mod dynamodb;
 mod fuzz;
@@ -27,8 +28,8 @@ Development tasks. Plain `cargo test` runs the quick tests; CONTRIBUTING.md desc
       --long           use the full sizes, and also test beside release 0.1.0
       --skip-quick     leave out the tests that `cargo test` has just run
   cargo xtask lint     check formatting, clippy and documentation; changes nothing
-  cargo xtask ci       test and lint, check that the deliberate bugs still apply, and try the packages; takes
-                       the same options
+  cargo xtask ci       test and lint, check the deployment files and that the deliberate bugs still apply, and try
+                       the packages; takes the same options
       --long           as above, and then 2,000 seeds, release packages, chaos and the deliberate bugs (hours)
   cargo xtask sim      run the simulator: determinism, the regression seeds, 500 others, 200 with a catalog and 200
                        with transfers; `cargo xtask sim 2000..4000` replaces the 500
@@ -41,6 +42,8 @@ Development tasks. Plain `cargo test` runs the quick tests; CONTRIBUTING.md desc
                        catalog, directors, dps
   cargo xtask dist     build a tarball, a Debian package and, if possible, an image in target/dist, and run their demos;
                        `--tested` packs the binary that the tests built
+  cargo xtask deploy   check the files in deploy/ with docker-compose, helm and cfn-lint; installs them with micromamba
+                       or conda, unless TENURE_DEPLOY_TOOLS names a directory that has them
   cargo xtask chaos    run real processes under real faults; see `cargo xtask chaos --help` and chaos/README.md
   cargo xtask fuzz [--seconds 60] [TARGET...]
                        run fuzz targets under libFuzzer (needs a C++ compiler); `cargo run -p tenure-fuzz` lists them
@@ -85,6 +88,7 @@ fn main() -> ExitCode {
         "browser" => browser(first.unwrap_or_default()),
         "catalog" => catalog(),
         "bench" => bench(first),
+        "deploy" => deploy::check(),
         "chaos" => return chaos::chaos(&rest),
         "fuzz" => fuzz::fuzz(&rest),
         "dist" if has("--tested") => dist::dist(&Program::Tested),
@@ -132,7 +136,7 @@ fn ci(tier: Tier, left_out: &mut Vec<String>) -> Result<(), Failed> {
     let selection = Selection::prepare(tier)?;
     left_out.clone_from(&selection.left_out);
     left_out.extend((!tier.is_long).then_some(LONG_RUN).into_iter().chain([ON_REQUEST]).map(String::from));
-    selection.run(|| lint(tiers::BACKGROUND))?;
+    selection.run(|| steps::all([deploy::check(), lint(tiers::BACKGROUND)]))?;
     if !tier.is_long {
         return dist::dist(&Program::Tested);
     }
@@ -179,6 +183,8 @@ fn sim(seeds: &str) -> Result<(), Failed> {
     run_it("chaos, then peace", &["run", "--file", "sim/seeds.txt", "--seeds", seeds])?;
     run_it("the same catalog twice", &["twice", "--seeds", &seeds_from(bank::CATALOG_SEED, 2)])?;
     run_it("lists that lie", &["run", "--seeds", &seeds_from(bank::CATALOG_SEED, 200)])?;
+    run_it("the same faulty nodes twice", &["twice", "--seeds", &seeds_from(bank::FITNESS_SEED, 2)])?;
+    run_it("faulty nodes", &["run", "--seeds", &seeds_from(bank::FITNESS_SEED, 200)])?;
     run_it("the same transfers twice", &["twice", "--seeds", &seeds_from(bank::TRANSFER_SEED, 2)])?;
     run_it("transfers", &["run", "--seeds", &seeds_from(bank::TRANSFER_SEED, 200)])
 }

@@ -6,7 +6,7 @@
 use std::thread;
 
 use crate::{
-    debian, dynamodb, mongodb,
+    debian, deploy, dynamodb, mongodb,
     released::RELEASES,
     steps::{self, EVERYTHING, Failed, run_with},
 };
@@ -48,7 +48,7 @@ pub(crate) const PROFILE: &str = "optimised";
 pub(crate) struct Tier {
     /// Use the full sizes, and test against every release rather than only the latest one.
     pub(crate) is_long: bool,
-    /// Fetch MongoDB, DynamoDB Local and releases or fail, rather than leave their tests out.
+    /// Fetch MongoDB, DynamoDB Local, the deployment tools and releases or fail, rather than leave their tests out.
     pub(crate) is_complete: bool,
     /// Leave out what `cargo test` has just run.
     pub(crate) skips_quick: bool,
@@ -97,6 +97,14 @@ impl Selection {
                     selection.skip(module, &format!("the tests that need {name}: run `cargo xtask {module}` first"))
                 }
             }
+        }
+
+        match if tier.is_complete { Some(deploy::tools()?) } else { deploy::installed() } {
+            Some(tools) => selection.set(deploy::VARIABLE, &tools),
+            None => selection.skip(
+                "deploy_tools",
+                "the tests of the Compose file and the Helm chart: run `cargo xtask deploy` first",
+            ),
         }
 
         for (age, release) in RELEASES.iter().rev().enumerate() {

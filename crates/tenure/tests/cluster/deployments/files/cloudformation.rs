@@ -1,0 +1,79 @@
+//! Evaluates the intrinsic functions that the CloudFormation template uses.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Map, Value};
+
+pub(super) struct Stack {
+    template: Value,
+    /// The values of parameters that are not left at their defaults, and of pseudo parameters.
+    parameters: BTreeMap<&'static str, &'static str>,
+}
+
+impl Stack {
+    pub(super) fn new(template: &str, parameters: &[(&'static str, &'static str)]) -> Stack {
+        let pseudo = [
+            ("AWS::AccountId", "111122223333"),
+            ("AWS::Partition", "aws"),
+            ("AWS::Region", "eu-west-1"),
+            ("AWS::StackName", "tenure"),
+            ("AWS::URLSuffix", "amazonaws.com"),
+        ];
+        let parameters = pseudo.iter().chain(parameters).copied().collect();
+        Stack { template: serde_saphyr::from_str(template).expect("plain YAML"), parameters }
+    }
+
+    /// The evaluated properties of a resource.
+    pub(super) fn properties(&self, resource: &str) -> Value {
+        self.evaluate(&self.template["Resources"][resource]["Properties"])
+    }
+
+    /// What `Ref` returns. A resource gets a name of the form that CloudFormation generates.
+    pub(super) fn reference(&self, name: &str) -> String {
+        if self.template["Resources"][name].is_object() {
+            return format!("tenure-{name}-1A2B3C");
+        }
+        let default = self.template["Parameters"][name]["Default"].as_str();
+        self.parameters.get(name).copied().or(default).unwrap_or_else(|| panic!("{name} has no value")).to_owned()
+    }
+
+    pub(super) fn attribute(&self, resource: &str, attribute: &str) -> String {
+        format!("{}.{attribute}", self.reference(resource))
+    }
+
+    /// `AWS::NoValue` becomes null, and is removed from lists.
+    fn evaluate(&self, value: &Value) -> Value {
+        match value {
+            Value::Array(items) => items.iter().map(|item| self.evaluate(item)).filter(|it| !it.is_null()).collect(),
+            Value::Object(fields) => match fields.iter().next() {
+                Some((name, argument)) if name == "Ref" || name.starts_with("Fn::") => self.call(name, argument),
+                _ => fields.iter().map(|(name, it)| (name.clone(), self.evaluate(it))).collect::<Map<_, _>>().into(),
+            },
+            other => other.clone(),
+        }
+    }
+
+    fn call(&self, function: &str, argument: &Value) -> Value {
+        let text = |value: &Value| value.as_str().expect("a string").to_owned();
+        match function {
+            "Ref" if argument == "AWS::NoValue" => Value::Null,
+            "Ref" => self.reference(&text(argument)).into(),
+            "Fn::GetAtt" => self.attribute(&text(&argument[0]), &text(&argument[1])).into(),
+            "Fn::Equals" => (self.evaluate(&argument[0]) == self.evaluate(&argument[1])).into(),
+            "Fn::Not" => (self.evaluate(&argument[0]) == false).into(),
+            "Fn::If" => {
+                let holds = self.evaluate(&self.template["Conditions"][text(&argument[0])]) == true;
+                self.evaluate(&argument[if holds { 1 } else { 2 }])
+            }
+            "Fn::Sub" => {
+                let mut text = text(argument);
+                while let Some((before, rest)) = text.split_once("${") {
+                    let (name, after) = rest.split_once('}').expect("a closing brace");
+                    text = format!("{before}{}{after}", self.reference(name));
+                }
+                text.into()
+            }
+            other => panic!("the tests do not implement {other}"),
+        }
+    }
+}

@@ -1,0 +1,72 @@
+//! Checks the files in `deploy/` with each platform's own tool. No container engine, cluster or AWS account is used.
+
+use std::path::{Path, PathBuf};
+
+use crate::{
+    conda,
+    steps::{self, Failed, root, run_with},
+};
+
+/// Names the directory that has the [`PROGRAMS`]. The tests read it too.
+pub(crate) const VARIABLE: &str = "TENURE_DEPLOY_TOOLS";
+const PROGRAMS: [&str; 3] = ["docker-compose", "helm", "cfn-lint"];
+const PACKAGES: [&str; 3] = ["docker-compose=5", "kubernetes-helm=4", "cfn-lint=1"];
+
+const CHART: &str = "deploy/helm/tenure";
+/// With these, every branch of the chart's templates is rendered at least once.
+const CHART_VALUES: [&str; 3] = [
+    "replicas=3",
+    "secret.value=0123456789abcdef0123456789abcdef,replicas=5,persistence.storageClass=fast,serviceAccountName=feeds",
+    "secret.existing=mine,store=dynamodb://tenure,extraEnv[0].name=A,extraEnv[0].value=a,\
+     extraEnvFrom[0].secretRef.name=a,extraVolumes[0].name=a,extraVolumes[0].secret.secretName=a,\
+     extraVolumeMounts[0].name=a,extraVolumeMounts[0].mountPath=/a,imagePullSecrets[0].name=a,\
+     nodeSelector.pool=a,tolerations[0].operator=Exists",
+];
+
+/// Values for the variables that the Compose file requires, and settings that keep the tools away from real accounts.
+const ENV: [(&str, &str); 6] = [
+    ("TENURE_SECRET", "unused"),
+    ("POSTGRES_PASSWORD", "unused"),
+    ("KUBECONFIG", "/dev/null"),
+    ("AWS_ACCESS_KEY_ID", "unused"),
+    ("AWS_SECRET_ACCESS_KEY", "unused"),
+    ("AWS_EC2_METADATA_DISABLED", "true"),
+];
+
+/// Runs every check, and reports all that fail.
+pub(crate) fn check() -> Result<(), Failed> {
+    let tools = tools()?;
+    let run = |step: &str, program: &str, args: &[&str]| run_with(step, &format!("{tools}/{program}"), args, &ENV);
+    let mut results = vec![
+        run("Compose file", "docker-compose", &["--file", "deploy/compose/compose.yaml", "config", "--quiet"]),
+        run("CloudFormation template", "cfn-lint", &["--template", "deploy/ecs/tenure.yaml"]),
+    ];
+    let rendered = steps::target_dir("rendered-chart");
+    for values in CHART_VALUES {
+        let values = format!("image.repository=registry.example.com/tenure,{values}");
+        results.push(run("helm lint", "helm", &["lint", "--strict", CHART, "--set", &values]));
+        results.push(run("helm template", "helm", &["template", CHART, "--set", &values, "--output-dir", &rendered]));
+    }
+    steps::all(results)
+}
+
+/// The directory that has the tools. Installs them if necessary.
+pub(crate) fn tools() -> Result<String, Failed> {
+    if let Some(tools) = installed() {
+        return Ok(tools);
+    }
+    let what = PROGRAMS.join(", ");
+    conda::install(&what, &PACKAGES, &prefix(), VARIABLE)?;
+    installed().ok_or_else(|| Failed(format!("installed {what}, but cannot find them in {}", prefix().display())))
+}
+
+/// The directory that has the tools, if they are installed.
+pub(crate) fn installed() -> Option<String> {
+    let dir = prefix().join("bin").canonicalize().ok();
+    let dir = dir.filter(|dir| PROGRAMS.iter().all(|program| dir.join(program).exists()));
+    std::env::var(VARIABLE).ok().or_else(|| dir.map(|dir| dir.to_string_lossy().into_owned()))
+}
+
+fn prefix() -> PathBuf {
+    Path::new(root()).join("target/deploy-tools")
+}
