@@ -1,20 +1,17 @@
 //! Calls of DynamoDB.
 
-use std::{
-    fmt,
-    time::{Duration, SystemTime},
-};
+use std::{fmt, time::Duration};
 
-use reqwest::Url;
+use reqwest::Client;
 use serde_json::Value;
 use tokio::time::{Instant, timeout_at};
 
 use crate::{
     credentials::Credentials,
+    endpoint::Endpoint,
     environment::Misconfigured,
     provider::Provider,
     refusal::{AwsRefusal, RefusalKind, innermost},
-    signature::{Request, Scope, sign},
 };
 
 const JSON: &str = "application/x-amz-json-1.0";
@@ -23,9 +20,8 @@ const JSON: &str = "application/x-amz-json-1.0";
 #[derive(Clone, Debug)]
 pub struct DynamoDb {
     provider: Provider,
-    region: String,
-    url: Url,
-    host: String,
+    endpoint: Endpoint,
+    http: Client,
 }
 
 /// Why a call has no result.
@@ -45,25 +41,30 @@ impl DynamoDb {
     /// # Errors
     /// No region is known, or a setting is none; which.
     pub fn new(provider: Provider, region: Option<&str>, url: Option<&str>) -> Result<DynamoDb, Misconfigured> {
-        let region = provider.environment.region(region)?;
-        let text = url.map_or_else(|| provider.environment.endpoint("dynamodb", &region), str::to_owned);
-        let url = Url::parse(&text).map_err(|error| Misconfigured(format!("{text:?} is no URL: {error}")))?;
-        let name = url.host_str().filter(|_| matches!(url.scheme(), "http" | "https"));
-        let name =
-            name.ok_or_else(|| Misconfigured(format!("{text:?} is no URL of DynamoDB: it begins with https://")))?;
-        // As the header has it: without the port that goes with the scheme.
-        let host = url.port().map_or(name.to_owned(), |port| format!("{name}:{port}"));
-        Ok(DynamoDb { provider, region, url, host })
+        let endpoint = Endpoint::new(&provider.environment, "dynamodb", region, url)?;
+        let http = provider.clients.clone()?.services;
+        Ok(DynamoDb { provider: provider.or_region(&endpoint.region), endpoint, http })
+    }
+
+    /// The same, acting as the IAM role with that ARN, if one is given.
+    ///
+    /// # Errors
+    /// It is not the ARN of a role.
+    pub fn with_role(mut self, role_arn: Option<&str>) -> Result<DynamoDb, Misconfigured> {
+        if let Some(arn) = role_arn {
+            self.provider = self.provider.assuming(arn)?;
+        }
+        Ok(self)
     }
 
     /// Its region.
     pub fn region(&self) -> &str {
-        &self.region
+        &self.endpoint.region
     }
 
     /// Its host, with the port if it is an unusual one.
     pub fn host(&self) -> &str {
-        &self.host
+        &self.endpoint.host
     }
 
     /// One call, such as `Query`, with its parameters. It ends within that time and is never repeated.
@@ -92,26 +93,17 @@ impl DynamoDb {
         end: Instant,
     ) -> Result<Value, Error> {
         let target = format!("DynamoDB_20120810.{operation}");
-        let own = [("content-type", JSON), ("x-amz-target", &target)];
-        let headers = [&own[..], &[("host", &self.host)]].concat();
-        let request =
-            Request { method: "POST", path: self.url.path(), query: "", headers: &headers, body: body.as_bytes() };
-        let scope = Scope { time: SystemTime::now(), region: &self.region, service: "dynamodb" };
-        let added = sign(&request, &scope, credentials);
-
-        let mut request = self.provider.http.post(self.url.clone());
-        for (name, value) in own.into_iter().chain(added.iter().map(|(name, value)| (*name, value.as_str()))) {
-            request = request.header(name, value);
-        }
-        let request = request.body(body).timeout(end.saturating_duration_since(Instant::now()));
-        let silent = |error: &reqwest::Error| format!("{}: {}", self.host, innermost(error));
+        let headers = [("content-type", JSON), ("x-amz-target", &target)];
+        let request = self.endpoint.post(&self.http, &headers, body, credentials);
+        let request = request.timeout(end.saturating_duration_since(Instant::now()));
+        let silent = |error: &reqwest::Error| format!("{}: {}", self.host(), innermost(error));
         let answer = request.send().await.map_err(|error| {
             let never_left = error.is_connect() || error.is_builder();
             if never_left { Error::NotSent(silent(&error)) } else { Error::NoAnswer(silent(&error)) }
         })?;
         let status = answer.status();
         let bytes = answer.bytes().await.map_err(|error| Error::NoAnswer(silent(&error)))?;
-        let strange = || Error::NoAnswer(format!("{} answered {status}, and not as DynamoDB does", self.host));
+        let strange = || Error::NoAnswer(format!("{} answered {status}, and not as DynamoDB does", self.host()));
         let value: Value = serde_json::from_slice(&bytes).map_err(|_| strange())?;
         if status.is_success() {
             return Ok(value);
@@ -120,7 +112,7 @@ impl DynamoDb {
         refusal.message = credentials.taken_out_of(&refusal.message);
         // What broke on their side may have broken after it was done.
         let is_known = status.is_client_error();
-        Err(if is_known { Error::Refused(refusal) } else { Error::NoAnswer(format!("{}: {refusal}", self.host)) })
+        Err(if is_known { Error::Refused(refusal) } else { Error::NoAnswer(format!("{}: {refusal}", self.host())) })
     }
 }
 

@@ -11,6 +11,8 @@ type Lookup = dyn Fn(&str) -> Option<String> + Send + Sync;
 pub struct Environment {
     lookup: Arc<Lookup>,
     pub(crate) hosts: Hosts,
+    /// The region to use if neither the variables nor the profile name one: that of the table or database in use.
+    pub(crate) fallback_region: Option<String>,
 }
 
 /// Where a machine of AWS answers the programs that run on it.
@@ -26,16 +28,6 @@ pub struct Hosts {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Misconfigured(pub(crate) String);
 
-/// Domains of AWS by the beginning of a region's name; all others are in `amazonaws.com`.
-const DOMAINS: &[(&str, &str)] = &[
-    ("cn-", "amazonaws.com.cn"),
-    ("eusc-", "amazonaws.eu"),
-    ("us-iso-", "c2s.ic.gov"),
-    ("us-isob-", "sc2s.sgov.gov"),
-    ("eu-isoe-", "cloud.adc-e.uk"),
-    ("us-isof-", "csp.hci.ic.gov"),
-];
-
 impl Hosts {
     /// Those of AWS.
     pub fn of_aws() -> Hosts {
@@ -46,7 +38,7 @@ impl Hosts {
 impl Environment {
     /// With such variables and hosts.
     pub fn new(lookup: impl Fn(&str) -> Option<String> + Send + Sync + 'static, hosts: Hosts) -> Environment {
-        Environment { lookup: Arc::new(lookup), hosts }
+        Environment { lookup: Arc::new(lookup), hosts, fallback_region: None }
     }
 
     /// This process's own.
@@ -59,6 +51,13 @@ impl Environment {
         (self.lookup)(name).map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
     }
 
+    /// A variable that is `true` or `false`. It is false if it is not set.
+    pub(crate) fn flag(&self, name: &str) -> Result<bool, Misconfigured> {
+        let Some(value) = self.get(name) else { return Ok(false) };
+        let flag = value.to_ascii_lowercase().parse();
+        flag.map_err(|_| Misconfigured(format!("{name} is {value:?}; set it to true or false")))
+    }
+
     /// The region: the one that is asked for, else that of the variables, else that of the profile.
     ///
     /// # Errors
@@ -67,9 +66,12 @@ impl Environment {
         let told = || self.get("AWS_REGION").or_else(|| self.get("AWS_DEFAULT_REGION"));
         let region = match asked.map(str::to_owned).or_else(told) {
             Some(region) => region,
-            None => Profile::read(self)?.and_then(|profile| profile.get("region")).ok_or_else(|| {
-                Misconfigured("which region of AWS? Set AWS_REGION, such as AWS_REGION=eu-west-1".to_owned())
-            })?,
+            None => Profile::read(self)?
+                .and_then(|profile| profile.get("region"))
+                .or_else(|| self.fallback_region.clone())
+                .ok_or_else(|| {
+                    Misconfigured("which region of AWS? Set AWS_REGION, such as AWS_REGION=eu-west-1".to_owned())
+                })?,
         };
         // It becomes a part of a host's name.
         let is_one = region.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-');
@@ -78,15 +80,6 @@ impl Environment {
         } else {
             Err(Misconfigured(format!("{region:?} is no region of AWS; one is called eu-west-1, for example")))
         }
-    }
-
-    /// The URL of a service, such as `dynamodb`: that of the variables, else AWS's own in that region.
-    pub(crate) fn endpoint(&self, service: &str, region: &str) -> String {
-        let own = format!("AWS_ENDPOINT_URL_{}", service.to_ascii_uppercase());
-        self.get(&own).or_else(|| self.get("AWS_ENDPOINT_URL")).unwrap_or_else(|| {
-            let known = DOMAINS.iter().find(|(beginning, _)| region.starts_with(beginning));
-            format!("https://{service}.{region}.{}", known.map_or("amazonaws.com", |(_, domain)| domain))
-        })
     }
 }
 
@@ -106,7 +99,6 @@ impl std::error::Error for Misconfigured {}
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use crate::mock::environment;
 
     #[test]
@@ -124,21 +116,5 @@ mod tests {
         assert!(none.to_string().contains("Set AWS_REGION"), "{none}");
         let wrong = environment("", &[]).region(Some("a.example/")).unwrap_err();
         assert!(wrong.to_string().contains("\"a.example/\" is no region"), "{wrong}");
-    }
-
-    #[test]
-    fn a_service_is_where_the_variables_say_else_in_the_domain_of_its_region() {
-        let plain = Environment::new(|_| None, Hosts { container: String::new(), instance: String::new() });
-        for (region, url) in [
-            ("eu-west-1", "https://dynamodb.eu-west-1.amazonaws.com"),
-            ("us-gov-west-1", "https://dynamodb.us-gov-west-1.amazonaws.com"),
-            ("cn-north-1", "https://dynamodb.cn-north-1.amazonaws.com.cn"),
-            ("eusc-de-east-1", "https://dynamodb.eusc-de-east-1.amazonaws.eu"),
-        ] {
-            assert_eq!(plain.endpoint("dynamodb", region), url);
-        }
-        let all = [("AWS_ENDPOINT_URL", "http://all"), ("AWS_ENDPOINT_URL_STS", "http://sts")];
-        assert_eq!(environment("", &all).endpoint("dynamodb", "eu-west-1"), "http://all");
-        assert_eq!(environment("", &all).endpoint("sts", "eu-west-1"), "http://sts");
     }
 }

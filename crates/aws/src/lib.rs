@@ -1,16 +1,18 @@
-//! Signed calls of AWS, without its SDK: credentials as AWS's own tools find them, signatures, and DynamoDB.
+//! Signed requests to AWS, without its SDK: credentials as AWS's own tools find them, signatures, DynamoDB, STS, and
+//! login tokens for RDS.
 //!
-//! Everything that a process is told of AWS comes from an [`Environment`], and every call goes through a client that is
-//! handed in. That client should have no proxy and follow no redirects: some of its calls carry credentials, or go to
-//! addresses that answer on this machine alone.
+//! All settings come from an [`Environment`]. A [`Provider`] holds the credentials and the HTTP clients.
 
+mod clients;
 mod credentials;
 mod dynamodb;
+mod endpoint;
 mod environment;
 #[cfg(test)]
 mod mock;
 mod profile;
 mod provider;
+pub mod rds;
 mod refusal;
 mod search;
 pub mod signature;

@@ -1,8 +1,9 @@
 //! Credentials that are there when they are needed: temporary ones are replaced before they end.
 
 use std::{
+    collections::BTreeMap,
     fmt,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError},
     time::{Duration, SystemTime},
 };
 
@@ -14,24 +15,39 @@ use reqwest::Client;
 use tracing::warn;
 
 use crate::{
+    clients::Clients,
     credentials::Credentials,
-    environment::Environment,
-    search::{Found, NoCredentials, search},
+    environment::{Environment, Misconfigured},
+    search::{Found, NoCredentials, role, search},
 };
 
 /// So long before they end, others are fetched. AWS gives new ones out earlier than that.
 const AHEAD: Duration = Duration::from_secs(5 * 60);
 /// A search that has ended is not repeated sooner, whatever came of it: those who are asked count the questions.
 const PAUSE: Duration = Duration::from_secs(2);
+/// The connect timeout of [`Provider::shared`].
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
+type KnownByArn = BTreeMap<String, Arc<Mutex<Known>>>;
 type Search = Shared<BoxFuture<'static, Result<Credentials, NoCredentials>>>;
 
 /// Knows the credentials of this process. Clones share them.
 #[derive(Clone)]
 pub struct Provider {
     pub(crate) environment: Environment,
-    pub(crate) http: Client,
+    /// An invalid setting is reported at the first use, so that it does not stop a process that never uses AWS.
+    pub(crate) clients: Result<Clients, Misconfigured>,
     known: Arc<Mutex<Known>>,
+    /// The role that this provider assumes, if it does not use the process's own credentials.
+    role: Option<Arc<AssumedRole>>,
+    /// The credentials of the roles that were assumed through this provider.
+    assumed: Arc<Mutex<KnownByArn>>,
+}
+
+struct AssumedRole {
+    arn: String,
+    /// Signs the request to STS.
+    source: Provider,
 }
 
 #[derive(Default)]
@@ -44,9 +60,43 @@ struct Known {
 }
 
 impl Provider {
-    /// What can be found in that environment. Nothing is looked for before somebody asks.
+    /// A provider for that environment, with its proxy and certificate authorities. It reads certificate files, but
+    /// does not look for credentials until they are needed.
+    pub fn configured(environment: Environment, connect_timeout: Duration) -> Provider {
+        Provider::with_clients(Clients::new(&environment, connect_timeout), environment)
+    }
+
+    /// A provider that sends all requests through `http`, which should use no proxy and follow no redirects.
     pub fn new(environment: Environment, http: Client) -> Provider {
-        Provider { environment, http, known: Arc::default() }
+        Provider::with_clients(Ok(Clients::only(http)), environment)
+    }
+
+    /// The provider that all sinks and catalogs of this process share. The first call reads certificate files.
+    pub fn shared() -> Provider {
+        static SHARED: LazyLock<Provider> =
+            LazyLock::new(|| Provider::configured(Environment::of_this_process(), CONNECT_TIMEOUT));
+        SHARED.clone()
+    }
+
+    fn with_clients(clients: Result<Clients, Misconfigured>, environment: Environment) -> Provider {
+        Provider { environment, clients, known: Arc::default(), role: None, assumed: Arc::default() }
+    }
+
+    /// The same credentials. If the environment names no region, requests to STS go to this one.
+    pub fn or_region(mut self, region: &str) -> Provider {
+        self.environment.fallback_region = Some(region.to_owned());
+        self
+    }
+
+    /// The credentials of a role that this provider may assume. All calls with the same ARN share them.
+    pub(crate) fn assuming(self, arn: &str) -> Result<Provider, Misconfigured> {
+        role::check_arn(arn)?;
+        let known = {
+            let mut assumed = self.assumed.lock().unwrap_or_else(PoisonError::into_inner);
+            Arc::clone(assumed.entry(arn.to_owned()).or_default())
+        };
+        let fresh = Provider::with_clients(self.clients.clone(), self.environment.clone());
+        Ok(Provider { known, role: Some(Arc::new(AssumedRole { arn: arn.to_owned(), source: self })), ..fresh })
     }
 
     /// The credentials. Waits only if there are none that still count.
@@ -77,7 +127,7 @@ impl Provider {
     }
 
     /// AWS says that these are over, or unknown: they are looked for anew.
-    pub(crate) fn refused(&self, credentials: &Credentials) {
+    pub fn refused(&self, credentials: &Credentials) {
         let mut known = self.lock();
         known.is_refused |= known.found.as_ref().is_some_and(|found| found.credentials == *credentials);
     }
@@ -92,7 +142,7 @@ impl Provider {
         }
         let (provider, is_renewal) = (self.clone(), known.found.is_some());
         let search = async move {
-            let found = search(&provider.environment, &provider.http).await;
+            let found = provider.fetch().await;
             if let (Err(why), true) = (&found, is_renewal) {
                 warn!(%why, "credentials of AWS were not renewed; the old ones serve until they end");
             }
@@ -107,6 +157,14 @@ impl Provider {
         tokio::spawn(search.clone());
         known.search = Some((now, search.clone()));
         search
+    }
+
+    async fn fetch(&self) -> Result<Found, NoCredentials> {
+        let clients = self.clients.as_ref().map_err(|error| NoCredentials(error.to_string()))?;
+        match &self.role {
+            None => search(&self.environment, clients).await,
+            Some(role) => role::assume(&role.arn, &role.source, &clients.services).await,
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, Known> {

@@ -2,6 +2,8 @@
 
 mod container;
 mod instance;
+pub(crate) mod role;
+mod sts;
 mod web_identity;
 
 use std::{
@@ -10,11 +12,13 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use reqwest::{Client, RequestBuilder, StatusCode};
+use reqwest::{RequestBuilder, StatusCode};
 use serde::Deserialize;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
-use crate::{credentials::Credentials, environment::Environment, profile::Profile, refusal::innermost};
+use crate::{
+    clients::Clients, credentials::Credentials, environment::Environment, profile::Profile, refusal::innermost,
+};
 
 /// Credentials, and when they end; those that people write down do not.
 #[derive(Clone)]
@@ -36,13 +40,13 @@ enum Missing {
 pub struct NoCredentials(pub(crate) String);
 
 /// The first that there are.
-pub(crate) async fn search(environment: &Environment, http: &Client) -> Result<Found, NoCredentials> {
+pub(crate) async fn search(environment: &Environment, clients: &Clients) -> Result<Found, NoCredentials> {
     let places: [BoxFuture<'_, Result<Found, Missing>>; 5] = [
         Box::pin(async { variables(environment) }),
         Box::pin(async { profile(environment) }),
-        Box::pin(web_identity::find(environment, http)),
-        Box::pin(container::find(environment, http)),
-        Box::pin(instance::find(environment, http)),
+        Box::pin(web_identity::find(environment, &clients.services)),
+        Box::pin(container::find(environment, &clients.metadata)),
+        Box::pin(instance::find(environment, &clients.metadata)),
     ];
     let mut tried = Vec::new();
     for place in places {

@@ -1,7 +1,11 @@
 //! AWS's signature, version 4.
 
-use std::{collections::BTreeMap, time::SystemTime};
+use std::{
+    collections::BTreeMap,
+    time::{Duration, SystemTime},
+};
 
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use ring::{
     digest::{SHA256, digest},
     hmac,
@@ -11,6 +15,8 @@ use time::UtcDateTime;
 use crate::credentials::Credentials;
 
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
+/// Everything but the unreserved characters of RFC 3986.
+const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// A request as it goes over the wire.
 #[derive(Clone, Copy, Debug)]
@@ -40,15 +46,53 @@ pub struct Scope<'a> {
 
 /// The headers that a request must have besides its own, so that AWS believes it.
 pub fn sign(request: &Request<'_>, scope: &Scope<'_>, credentials: &Credentials) -> Vec<(&'static str, String)> {
-    let time = timestamp(scope.time);
-    let day = &time[..8];
-    let mut added = vec![("x-amz-date", time.clone())];
+    let mut added = vec![("x-amz-date", timestamp(scope.time))];
     added.extend(credentials.token.iter().map(|token| ("x-amz-security-token", token.clone())));
+    let headers: Vec<_> =
+        request.headers.iter().copied().chain(added.iter().map(|(name, value)| (*name, value.as_str()))).collect();
+    let (names, signature) = signature(&Request { headers: &headers, ..*request }, scope, credentials);
+    let credential = format!("{}/{}", credentials.id, scope.parts().join("/"));
+    added.push((
+        "authorization",
+        format!("{ALGORITHM} Credential={credential}, SignedHeaders={names}, Signature={signature}"),
+    ));
+    added
+}
 
+/// The query of a presigned `GET /` request to `host`: `parameters`, followed by the signature.
+pub(crate) fn presign(
+    host: &str,
+    parameters: &[(&str, &str)],
+    lifetime: Duration,
+    scope: &Scope<'_>,
+    credentials: &Credentials,
+) -> String {
+    let credential = format!("{}/{}", credentials.id, scope.parts().join("/"));
+    let (time, seconds) = (timestamp(scope.time), lifetime.as_secs().to_string());
+    let mut all = parameters.to_vec();
+    all.extend([
+        ("X-Amz-Algorithm", ALGORITHM),
+        ("X-Amz-Credential", &credential),
+        ("X-Amz-Date", &time),
+        ("X-Amz-Expires", &seconds),
+        ("X-Amz-SignedHeaders", "host"),
+    ]);
+    all.extend(credentials.token.as_deref().map(|token| ("X-Amz-Security-Token", token)));
+    let query = query(&all);
+    let request = Request { method: "GET", path: "/", query: &query, headers: &[("host", host)], body: b"" };
+    format!("{query}&X-Amz-Signature={}", signature(&request, scope, credentials).1)
+}
+
+/// `name=value&name=value`, with the values encoded as signatures require.
+pub(crate) fn query(parameters: &[(&str, &str)]) -> String {
+    let pairs = parameters.iter().map(|(name, value)| format!("{name}={}", utf8_percent_encode(value, ENCODED)));
+    pairs.collect::<Vec<_>>().join("&")
+}
+
+/// The names of the signed headers, and the signature.
+fn signature(request: &Request<'_>, scope: &Scope<'_>, credentials: &Credentials) -> (String, String) {
     let mut headers: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for (name, value) in
-        request.headers.iter().copied().chain(added.iter().map(|(name, value)| (*name, value.as_str())))
-    {
+    for (name, value) in request.headers {
         let value = value.split_whitespace().collect::<Vec<_>>().join(" ");
         headers.entry(name.to_ascii_lowercase()).or_default().push(value);
     }
@@ -59,17 +103,18 @@ pub fn sign(request: &Request<'_>, scope: &Scope<'_>, credentials: &Credentials)
     let Request { method, path, body, .. } = request;
     let canonical = format!("{method}\n{path}\n{}\n{headers}\n{names}\n{}", query.join("&"), sha256(body));
 
-    let parts = [day, scope.region, scope.service, "aws4_request"];
-    let place = parts.join("/");
-    let text = format!("{ALGORITHM}\n{time}\n{place}\n{}", sha256(canonical.as_bytes()));
+    let parts = scope.parts();
+    let text = format!("{ALGORITHM}\n{}\n{}\n{}", timestamp(scope.time), parts.join("/"), sha256(canonical.as_bytes()));
     let first = format!("AWS4{}", credentials.secret).into_bytes();
     let key = parts.iter().fold(first, |key, part| mac(&key, part));
-    let (id, signature) = (&credentials.id, hex::encode(mac(&key, &text)));
-    added.push((
-        "authorization",
-        format!("{ALGORITHM} Credential={id}/{place}, SignedHeaders={names}, Signature={signature}"),
-    ));
-    added
+    (names, hex::encode(mac(&key, &text)))
+}
+
+impl Scope<'_> {
+    /// The parts of the credential scope, from which the signing key is derived.
+    fn parts(&self) -> [String; 4] {
+        [&timestamp(self.time)[..8], self.region, self.service, "aws4_request"].map(str::to_owned)
+    }
 }
 
 /// Such as `20150830T123600Z`.
@@ -89,7 +134,7 @@ fn sha256(bytes: &[u8]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::time::{Duration, UNIX_EPOCH};
+    use std::time::UNIX_EPOCH;
 
     use super::*;
 

@@ -3,7 +3,10 @@ use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::mock::{Call, Mock, client, environment};
+use crate::{
+    mock::{Call, Mock, client, environment},
+    signature::{Request, Scope, sign},
+};
 
 const WITHIN: Duration = Duration::from_secs(20);
 const KEYS: [(&str, &str); 4] = [

@@ -88,6 +88,51 @@ async fn credentials_that_aws_refuses_are_looked_for_anew() {
     assert!(!provider.lock().is_refused, "a late refusal is about the old ones");
 }
 
+const ROLE: &str = "arn:aws:iam::123456789012:role/reader";
+
+/// A provider with fixed keys and no region, whose STS is the mock.
+fn with_keys(sts: &Mock) -> Provider {
+    let keys = [("AWS_ACCESS_KEY_ID", "OWN"), ("AWS_SECRET_ACCESS_KEY", "S"), ("AWS_SESSION_TOKEN", "TOKEN")];
+    Provider::new(environment(&sts.url, &keys), client()).or_region("eu-west-3")
+}
+
+#[tokio::test]
+async fn a_role_is_assumed_once_for_all_its_users_and_again_before_it_expires() {
+    let count = Arc::new(AtomicUsize::new(0));
+    let sts = Mock::start(move |_| {
+        let n = count.fetch_add(1, Ordering::Relaxed);
+        let issued = format!(
+            "<AccessKeyId>R{n}</AccessKeyId><SecretAccessKey>S</SecretAccessKey><SessionToken>T</SessionToken>\
+             <Expiration>203{n}-01-01T00:00:00Z</Expiration>"
+        );
+        (200, issued)
+    })
+    .await;
+    let own = with_keys(&sts);
+    let role = || own.clone().assuming(ROLE).unwrap();
+    let early = before_the_end(Duration::from_secs(3600));
+    assert_eq!([id(&role(), early).await, id(&role(), early).await, id(&own, early).await], ["R0", "R0", "OWN"]);
+    assert_eq!(id(&role(), before_the_end(AHEAD)).await, "R0");
+    assert_eq!(id(&role(), UNIX_EPOCH + END).await, "R1");
+    let calls = sts.calls();
+    assert_eq!(calls.len(), 2);
+    let body = "Action=AssumeRole&Version=2011-06-15&RoleArn=arn%3Aaws%3Aiam%3A%3A123456789012%3Arole%2Freader\
+                &RoleSessionName=tenure";
+    assert_eq!(calls[0].body, body);
+    let signed = calls[0].header("authorization");
+    assert!(signed.contains("Credential=OWN/") && signed.contains("/eu-west-3/sts/aws4_request"), "{signed}");
+}
+
+#[tokio::test]
+async fn a_role_that_cannot_be_assumed_is_reported_without_secrets() {
+    let sts = Mock::start(|_| (403, "<Code>Denied</Code><Message>not with TOKEN</Message>".into())).await;
+    let error = with_keys(&sts).assuming(ROLE).unwrap().credentials().await.unwrap_err().to_string();
+    assert!(error.starts_with(&format!("cannot assume the role {ROLE}: ")), "{error}");
+    assert!(error.ends_with("403 Forbidden: Denied: not with (hidden)"), "{error}");
+    let error = with_keys(&sts).assuming("reader").unwrap_err().to_string();
+    assert!(error.contains("is not the ARN of a role"), "{error}");
+}
+
 #[test]
 fn what_people_may_see_has_no_secret_in_it() {
     let credentials = Credentials::new("AKID", "SECRET", Some("TOKEN".into()));

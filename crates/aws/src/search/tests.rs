@@ -16,7 +16,7 @@ fn issued() -> Credentials {
 }
 
 async fn found(mock: &str, variables: &[(&str, &str)]) -> Result<Credentials, String> {
-    let found = search(&environment(mock, variables), &client()).await;
+    let found = search(&environment(mock, variables), &Clients::only(client())).await;
     found.map(|found| found.credentials).map_err(|error| error.to_string())
 }
 

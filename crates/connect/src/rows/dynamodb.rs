@@ -15,7 +15,8 @@ const PAUSES_MS: [u64; 4] = [100, 500, 2000, 5000];
 
 pub(super) async fn read(from: &DynamoDbRows, aws: &Provider) -> Result<RowList, String> {
     let client = DynamoDb::new(aws.clone(), from.region.as_deref(), from.endpoint.as_deref());
-    let client = client.map_err(|error| error.to_string())?;
+    let client =
+        client.and_then(|client| client.with_role(from.role_arn.as_deref())).map_err(|error| error.to_string())?;
     let mut scan = json!({ "TableName": from.table, "ConsistentRead": true });
     let mut rows = RowList::default();
     loop {

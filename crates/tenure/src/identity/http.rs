@@ -35,13 +35,12 @@ pub fn public() -> ClientBuilder {
     client(authority::client_of_the_system())
 }
 
-/// This process's credentials of AWS, and the client for its calls. Nothing is looked for before the first call.
+/// This process's credentials of AWS, and the clients for its requests. Nothing is looked for before the first request.
 ///
 /// # Errors
-/// None that could be expected.
+/// None: an invalid proxy or CA bundle is reported at the first use.
 pub fn aws(connect_within: Duration) -> Result<Provider, String> {
-    let http = public().connect_timeout(connect_within).redirect(Policy::none()).build();
-    Ok(Provider::new(Environment::of_this_process(), http.map_err(|error| error.to_string())?))
+    Ok(Provider::configured(Environment::of_this_process(), connect_within))
 }
 
 /// Why a call failed, without the layers through which the error came.

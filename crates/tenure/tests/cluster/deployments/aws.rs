@@ -1,1 +1,263 @@
-//! To be written.
+//! The settings that AWS's own tools heed, and assumed roles. Mocks on loopback take the place of AWS.
+
+use std::{
+    fs,
+    net::SocketAddr,
+    sync::{Arc, Mutex},
+};
+
+use rustls::{ServerConfig, crypto::ring, pki_types::PrivateKeyDer};
+use serde_json::{Value, json};
+use tempfile::{NamedTempFile, TempDir};
+use tenure_fleet::{
+    ports::Ports,
+    process::{NodePlan, NodeProcess},
+};
+use tokio::{
+    io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader},
+    net::TcpListener,
+};
+use tokio_rustls::TlsAcceptor;
+
+use crate::support::{
+    cluster::{PATIENCE, program, until},
+    node::{Node, flow, ingest},
+    upstream::header,
+};
+
+pub(super) const KEY_ID: &str = "MADEUPKEY";
+pub(super) const SECRET_KEY: &str = "made-up-secret";
+const NO_KEYS: [(&str, &str); 2] = [("AWS_ACCESS_KEY_ID", ""), ("AWS_SECRET_ACCESS_KEY", "")];
+const ROLE: &str = "arn:aws:iam::123456789012:role/reader";
+
+/// `variables`, after others that override all AWS settings of this machine and keep requests on loopback.
+pub(super) fn environment<'a>(variables: &[(&'a str, &'a str)]) -> Vec<(&'a str, &'a str)> {
+    let unset = "AWS_SESSION_TOKEN AWS_PROFILE AWS_REGION AWS_DEFAULT_REGION AWS_CA_BUNDLE AWS_USE_FIPS_ENDPOINT \
+                 AWS_USE_DUALSTACK_ENDPOINT AWS_ENDPOINT_URL_STS AWS_ENDPOINT_URL_DYNAMODB AWS_WEB_IDENTITY_TOKEN_FILE \
+                 AWS_CONTAINER_CREDENTIALS_RELATIVE_URI AWS_CONTAINER_CREDENTIALS_FULL_URI HTTPS_PROXY https_proxy \
+                 NO_PROXY no_proxy PGPASSWORD PGPASSFILE";
+    let set = [
+        ("AWS_ACCESS_KEY_ID", KEY_ID),
+        ("AWS_SECRET_ACCESS_KEY", SECRET_KEY),
+        ("AWS_CONFIG_FILE", "/dev/null"),
+        ("AWS_SHARED_CREDENTIALS_FILE", "/dev/null"),
+        ("AWS_EC2_METADATA_DISABLED", "true"),
+        ("AWS_ENDPOINT_URL", "http://127.0.0.1:0"),
+    ];
+    unset.split_whitespace().map(|name| (name, "")).chain(set).chain(variables.iter().copied()).collect()
+}
+
+/// A TLS server's side for 127.0.0.1, and a file with its self-signed certificate.
+pub(super) fn tls() -> (TlsAcceptor, NamedTempFile) {
+    let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+    let file = NamedTempFile::new().unwrap();
+    fs::write(&file, made.cert.pem()).unwrap();
+    let key = PrivateKeyDer::Pkcs8(made.signing_key.serialize_der().into());
+    let config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()));
+    let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
+    (Arc::new(config.with_single_cert(vec![made.cert.der().clone()], key).unwrap()).into(), file)
+}
+
+/// The output of `tenure catalog check` for a catalog with that source, whose rows have the column `id`.
+pub(super) fn check_catalog(node: &Node, from: &Value) -> (i32, String) {
+    let mut template = flow(ingest(), json!({}), json!({ "seq": "/seq" }));
+    template["id"] = json!("c.${id}");
+    node.write("catalog.json", json!({ "catalog": "c", "from": from, "flow": template }).to_string());
+    node.cli("catalog check catalog.json")
+}
+
+type Requests = Arc<Mutex<Vec<String>>>;
+
+/// Plays STS, a container's credential endpoint, DynamoDB's `Scan`, and a proxy that forwards nothing.
+struct Mock {
+    address: SocketAddr,
+    url: String,
+    /// Heads and bodies.
+    requests: Requests,
+}
+
+impl Mock {
+    async fn start(tls: Option<TlsAcceptor>) -> Mock {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let url = format!("{}://{address}", if tls.is_some() { "https" } else { "http" });
+        let requests = Requests::default();
+        let seen = Arc::clone(&requests);
+        tokio::spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                let (tls, seen) = (tls.clone(), Arc::clone(&seen));
+                tokio::spawn(async move {
+                    match tls {
+                        Some(tls) => serve(tls.accept(stream).await?, &seen).await,
+                        None => serve(stream, &seen).await,
+                    }
+                });
+            }
+        });
+        Mock { address, url, requests }
+    }
+
+    fn count(&self, words: &str) -> usize {
+        self.requests.lock().unwrap().iter().filter(|request| request.contains(words)).count()
+    }
+
+    async fn receives(&self, words: &str) {
+        until(&format!("a request with {words:?}"), PATIENCE, || async { self.count(words) > 0 }).await;
+    }
+}
+
+async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, seen: &Requests) -> std::io::Result<()> {
+    let (mut stream, mut request) = (BufReader::new(stream), String::new());
+    while !request.ends_with("\r\n\r\n") && stream.read_line(&mut request).await? > 0 {}
+    let length = header(&request, "content-length").map_or(0, |length| length.parse().unwrap());
+    (&mut stream).take(length).read_to_string(&mut request).await?;
+    let (status, body) = if request.contains("Action=AssumeRole") {
+        let issued = "<AccessKeyId>ROLEKEY</AccessKeyId><SecretAccessKey>s</SecretAccessKey>\
+                      <SessionToken>t</SessionToken><Expiration>2999-01-01T00:00:00Z</Expiration>";
+        (200, issued)
+    } else if request.starts_with("GET /task ") {
+        (200, r#"{"AccessKeyId":"TASKKEY","SecretAccessKey":"s","Token":"t","Expiration":"2999-01-01T00:00:00Z"}"#)
+    } else if request.contains("DynamoDB_20120810.Scan") {
+        (200, r#"{"Items":[{"id":{"S":"a"}}]}"#)
+    } else {
+        (503, "")
+    };
+    seen.lock().unwrap().push(request);
+    let response = format!("HTTP/1.1 {status} X\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+    stream.write_all(response.as_bytes()).await?;
+    stream.shutdown().await
+}
+
+/// A server that keeps trying to open its store in DynamoDB.
+struct Opening {
+    _process: NodeProcess,
+    plan: NodePlan,
+    _ports: Ports,
+    _dir: TempDir,
+}
+
+impl Opening {
+    /// `parameters` are added to the store's URL, whose region does not exist.
+    fn start(parameters: &str, variables: &[(&str, &str)]) -> Opening {
+        let (dir, mut ports) = (tempfile::tempdir().unwrap(), Ports::new().unwrap());
+        let plan = NodePlan {
+            program: program(),
+            dir: Some(dir.path().to_owned()),
+            name: "n1".to_owned(),
+            data: dir.path().join("data"),
+            log: dir.path().join("log"),
+            api: ports.free().unwrap(),
+            peer: ports.free().unwrap(),
+            join: Vec::new(),
+            extra: vec![format!("--store=dynamodb://tenure?region=xx-test-1{parameters}"), "--session-ttl=60s".into()],
+            env: environment(variables).into_iter().map(|(name, value)| (name.into(), value.into())).collect(),
+        };
+        Opening { _process: plan.start().unwrap(), plan, _ports: ports, _dir: dir }
+    }
+}
+
+impl Drop for Opening {
+    fn drop(&mut self) {
+        // The harness shows this if the test fails.
+        println!("{}", self.plan.last_words(10));
+    }
+}
+
+/// Returns a proxy, after checking that the program uses it. Only then may a test leave the endpoint to the program.
+async fn proxy_in_use() -> Mock {
+    let (proxy, service) = (Mock::start(None).await, Mock::start(Some(tls().0)).await);
+    let _node = Opening::start("", &[("AWS_ENDPOINT_URL", &service.url), ("HTTPS_PROXY", &proxy.url)]);
+    proxy.receives(&format!("CONNECT {} ", service.address)).await;
+    proxy
+}
+
+#[tokio::test]
+async fn https_proxy_is_used_except_for_the_hosts_in_no_proxy() {
+    drop(proxy_in_use().await);
+    let (tls, bundle) = tls();
+    let (proxy, service) = (Mock::start(None).await, Mock::start(Some(tls)).await);
+    let variables = [
+        ("AWS_ENDPOINT_URL", service.url.as_str()),
+        ("AWS_CA_BUNDLE", bundle.path().to_str().unwrap()),
+        ("HTTPS_PROXY", &proxy.url),
+        ("NO_PROXY", "internal.example, 127.0.0.1"),
+    ];
+    let _node = Opening::start("", &variables);
+    service.receives("DescribeTable").await;
+    assert_eq!(proxy.count(""), 0);
+}
+
+#[tokio::test]
+async fn container_credentials_and_plain_http_bypass_the_proxy() {
+    let (tls, bundle) = tls();
+    let (proxy, service, agent) = (Mock::start(None).await, Mock::start(None).await, Mock::start(Some(tls)).await);
+    let task = format!("{}/task", agent.url);
+    let variables = [
+        ("AWS_ENDPOINT_URL", service.url.as_str()),
+        ("AWS_CONTAINER_CREDENTIALS_FULL_URI", &task),
+        ("AWS_CA_BUNDLE", bundle.path().to_str().unwrap()),
+        ("HTTPS_PROXY", &proxy.url),
+    ];
+    let _node = Opening::start("", &[&NO_KEYS[..], &variables].concat());
+    service.receives("Credential=TASKKEY/").await;
+    assert_eq!(proxy.count(""), 0);
+}
+
+#[tokio::test]
+async fn fips_and_dual_stack_endpoints_are_used() {
+    let proxy = proxy_in_use().await;
+    for (variable, host) in [
+        ("AWS_USE_FIPS_ENDPOINT", "dynamodb-fips.xx-test-1.amazonaws.com"),
+        ("AWS_USE_DUALSTACK_ENDPOINT", "dynamodb.xx-test-1.api.aws"),
+    ] {
+        let _node = Opening::start("", &[("AWS_ENDPOINT_URL", ""), ("HTTPS_PROXY", &proxy.url), (variable, "true")]);
+        proxy.receives(&format!("CONNECT {host}:443 ")).await;
+    }
+}
+
+#[tokio::test]
+async fn aws_ca_bundle_names_the_trusted_authorities() {
+    let ((acceptor, bundle), (_, other)) = (tls(), tls());
+    let service = Mock::start(Some(acceptor)).await;
+    let trusting = |file: &NamedTempFile| {
+        Opening::start("", &[("AWS_ENDPOINT_URL", &service.url), ("AWS_CA_BUNDLE", file.path().to_str().unwrap())])
+    };
+    let node = trusting(&other);
+    until("the certificate is rejected", PATIENCE, || async { node.plan.last_words(50).contains("certificate") }).await;
+    assert_eq!(service.count(""), 0);
+    let _node = trusting(&bundle);
+    service.receives("DescribeTable").await;
+}
+
+#[tokio::test]
+async fn web_identity_uses_the_region_of_the_store() {
+    let (aws, token) = (Mock::start(None).await, NamedTempFile::new().unwrap());
+    fs::write(&token, "made.up.token").unwrap();
+    let variables = [
+        ("AWS_ENDPOINT_URL", aws.url.as_str()),
+        ("AWS_ROLE_ARN", ROLE),
+        ("AWS_WEB_IDENTITY_TOKEN_FILE", token.path().to_str().unwrap()),
+    ];
+    let _node = Opening::start("", &[&NO_KEYS[..], &variables].concat());
+    aws.receives("Credential=ROLEKEY/").await;
+}
+
+#[tokio::test]
+async fn the_store_assumes_a_role() {
+    let aws = Mock::start(None).await;
+    let _node = Opening::start(&format!("&role_arn={ROLE}"), &[("AWS_ENDPOINT_URL", &aws.url)]);
+    aws.receives("Credential=ROLEKEY/").await;
+    assert_eq!(aws.count(&format!("Credential={KEY_ID}/")), aws.count("Action=AssumeRole&"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_catalog_assumes_its_role_once_for_several_reads() {
+    let aws = Mock::start(None).await;
+    let node = Node::start_with(&environment(&[("AWS_ENDPOINT_URL", &aws.url)]), "").await;
+    for _ in 0..2 {
+        let from = json!({ "dynamodb": { "table": "feeds", "region": "xx-test-1", "role_arn": ROLE } });
+        let (code, output) = check_catalog(&node, &from);
+        assert_eq!(code, 0, "{output}");
+    }
+    assert_eq!(["Action=AssumeRole&", "Credential=ROLEKEY/"].map(|words| aws.count(words)), [1, 2]);
+}

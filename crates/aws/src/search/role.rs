@@ -1,0 +1,30 @@
+//! Assuming an IAM role with the process's own credentials, for example to use a table in another account.
+
+use reqwest::Client;
+
+use super::{Found, NoCredentials, sts};
+use crate::{environment::Misconfigured, provider::Provider};
+
+pub(crate) fn check_arn(arn: &str) -> Result<(), Misconfigured> {
+    match arn.splitn(6, ':').collect::<Vec<_>>()[..] {
+        ["arn", _, "iam", "", _, resource] if resource.starts_with("role/") => Ok(()),
+        _ => Err(Misconfigured(format!(
+            "role_arn {arn:?} is not the ARN of a role, such as arn:aws:iam::123456789012:role/tenure"
+        ))),
+    }
+}
+
+/// Credentials of the role, which STS issues for one hour.
+pub(crate) async fn assume(arn: &str, source: &Provider, http: &Client) -> Result<Found, NoCredentials> {
+    let credentials = source.credentials().await?;
+    let failed =
+        |why: String| NoCredentials(format!("cannot assume the role {arn}: {}", credentials.taken_out_of(&why)));
+    let endpoint = sts::endpoint(&source.environment).map_err(failed)?;
+    let form = sts::form(&source.environment, "AssumeRole", arn, &[]);
+    let found = sts::send(endpoint.post(http, &[sts::CONTENT_TYPE], form, &credentials), &endpoint).await;
+    if found.is_err() {
+        // The process's own keys may have been replaced.
+        source.refused(&credentials);
+    }
+    found.map_err(failed)
+}

@@ -1,0 +1,43 @@
+//! The format of requests to the Security Token Service, and of its responses.
+
+use std::time::Duration;
+
+use reqwest::RequestBuilder;
+
+use super::{Found, ask, date};
+use crate::{credentials::Credentials, endpoint::Endpoint, environment::Environment, signature::query};
+
+const TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const CONTENT_TYPE: (&str, &str) = ("content-type", "application/x-www-form-urlencoded");
+
+pub(super) fn endpoint(environment: &Environment) -> Result<Endpoint, String> {
+    Endpoint::new(environment, "sts", None, None).map_err(|error| error.to_string())
+}
+
+/// The body of a request for a role. Tokens go there, because URLs are logged more often than bodies.
+pub(super) fn form(environment: &Environment, action: &str, role: &str, further: &[(&str, &str)]) -> String {
+    let session = environment.get("AWS_ROLE_SESSION_NAME").unwrap_or_else(|| "tenure".to_owned());
+    let common = [("Action", action), ("Version", "2011-06-15"), ("RoleArn", role), ("RoleSessionName", &session)];
+    query(&[&common[..], further].concat())
+}
+
+/// Sends a request for a role. An error may repeat secrets of the request, which the caller has to remove.
+pub(super) async fn send(request: RequestBuilder, endpoint: &Endpoint) -> Result<Found, String> {
+    let host = &endpoint.host;
+    let (status, text) = ask(request, TIMEOUT).await.map_err(|why| format!("{host}: {why}"))?;
+    if !status.is_success() {
+        let [code, message] = ["Code", "Message"].map(|name| element(&text, name).unwrap_or_default());
+        return Err(format!("{host} responded with {status}: {code}: {message}"));
+    }
+    let read = |name| element(&text, name).ok_or_else(|| format!("the response of {host} has no {name}"));
+    let credentials = Credentials::new(read("AccessKeyId")?, read("SecretAccessKey")?, Some(read("SessionToken")?));
+    Ok(Found { credentials, until: Some(date(&read("Expiration")?)?) })
+}
+
+/// The text of the first element of that name. STS writes plain XML: no attributes, no sections.
+fn element(xml: &str, name: &str) -> Option<String> {
+    let (_, rest) = xml.split_once(&format!("<{name}>"))?;
+    let (text, _) = rest.split_once(&format!("</{name}>"))?;
+    let marks = [("&lt;", "<"), ("&gt;", ">"), ("&quot;", "\""), ("&apos;", "'"), ("&#39;", "'"), ("&amp;", "&")];
+    Some(marks.iter().fold(text.trim().to_owned(), |text, (written, mark)| text.replace(written, mark)))
+}
