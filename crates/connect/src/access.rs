@@ -86,6 +86,12 @@ impl FlowAccess {
 
     /// The operator wrote the connection strings in variables and files, but not one that is in the document.
     fn connection(&self, url: &Secret) -> Result<(), Reason> {
+        let uses_iam = matches!(url, Secret::Value(url) if percent::decoded(url).contains("aws_iam"));
+        if uses_iam && !self.is_unrestricted() {
+            let why = "a connection string in a document may not have aws_iam, because `[flow-access]` restricts the \
+                       credentials of this node; put the connection string in a variable or a file";
+            return Err(Reason::new(Code::SecretMissing, why.to_owned()));
+        }
         let (Secret::Value(url), Some(_)) = (url, &self.directories) else { return self.secret(url) };
         let url = percent::decoded(url).to_ascii_lowercase();
         let names_a_file = |option: &&str| {
@@ -171,6 +177,13 @@ mod tests {
         {
             assert!(!is_allowed(outside), "{outside}");
         }
+    }
+
+    #[test]
+    fn a_restricted_node_does_not_lend_its_aws_identity_to_a_document() {
+        let url = Secret::Value("postgres://u@h/d?aws%5Fiam=true".into());
+        assert!(FlowAccess::default().connection(&url).is_ok());
+        assert!(FlowAccess { env: Some(Vec::new()), directories: None }.connection(&url).is_err());
     }
 
     #[test]

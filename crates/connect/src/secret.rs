@@ -25,6 +25,25 @@ struct ClusterSecret {
     file: Option<PathBuf>,
 }
 
+/// Where the store's password comes from. Its value is not protected, because a sink's URL may contain the same one.
+static STORE: RwLock<StorePassword> = RwLock::new(StorePassword { variable: None, file: None });
+
+struct StorePassword {
+    /// The variable's name, and `NAME=value` as it appears in `/proc/self/environ`.
+    variable: Option<(&'static str, String)>,
+    file: Option<PathBuf>,
+}
+
+/// From now on this variable, which holds the store's password, cannot be read, not even through `/proc`.
+pub(crate) fn protect_store_variable(name: &'static str, value: &str) {
+    STORE.write().unwrap_or_else(PoisonError::into_inner).variable = Some((name, format!("{name}={value}\0")));
+}
+
+/// From now on this file, which holds the store's password, cannot be read under any name.
+pub(crate) fn protect_store_file(path: &Path) {
+    STORE.write().unwrap_or_else(PoisonError::into_inner).file = Some(path.to_owned());
+}
+
 /// From now on, no variable or file that contains this value can be read. That also covers copies, links and
 /// `/proc/self/environ`.
 pub fn protect(value: &[u8]) {
@@ -39,23 +58,32 @@ pub fn protect_file(path: &Path) {
     CLUSTER.write().unwrap_or_else(PoisonError::into_inner).file = Some(path.to_owned());
 }
 
-/// Refuses what was read if it holds the cluster's secret.
+/// Refuses what was read if it holds the cluster's secret or the store's password.
 pub(crate) fn check_not_protected(file: Option<&str>, content: &[u8]) -> Result<(), String> {
     let cluster = CLUSTER.read().unwrap_or_else(PoisonError::into_inner);
     let identity = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
-    let is_its_file =
-        file.zip(cluster.file.as_deref()).is_some_and(|(read, own)| identity(Path::new(read)) == identity(own));
-    if is_its_file || cluster.values.iter().any(|value| memchr::memmem::find(content, value).is_some()) {
+    let is_file =
+        |own: Option<&Path>| file.zip(own).is_some_and(|(read, own)| identity(Path::new(read)) == identity(own));
+    let contains = |value: &[u8]| memchr::memmem::find(content, value).is_some();
+    if is_file(cluster.file.as_deref()) || cluster.values.iter().any(|value| contains(value)) {
         return Err(PROTECTED.to_owned());
+    }
+    let store = STORE.read().unwrap_or_else(PoisonError::into_inner);
+    if is_file(store.file.as_deref()) || store.variable.as_ref().is_some_and(|(_, entry)| contains(entry.as_bytes())) {
+        return Err(STORE_PROTECTED.to_owned());
     }
     Ok(())
 }
 
 const PROTECTED: &str = "holds the cluster's secret, which flows and catalogs may not read";
+const STORE_PROTECTED: &str = "holds the store's password, which flows and catalogs may not read";
 
 fn read_variable(name: &str) -> Result<String, String> {
     if name == CLUSTER_VARIABLE {
         return Err(PROTECTED.to_owned());
+    }
+    if STORE.read().unwrap_or_else(PoisonError::into_inner).variable.as_ref().is_some_and(|(own, _)| *own == name) {
+        return Err(STORE_PROTECTED.to_owned());
     }
     let value = std::env::var(name).map_err(|_| "is not set on this node (or is not text)")?;
     check_not_protected(None, value.as_bytes()).map(|()| value)

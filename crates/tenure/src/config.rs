@@ -186,7 +186,8 @@ impl RawConfig {
         let mut wrong = Vec::new();
         let insecure = self.insecure.unwrap_or(false);
         let role = self.role.unwrap_or(Role::All);
-        let store = noted(StoreKind::parse(self.store.as_deref()), StoreKind::Embedded, &mut wrong);
+        let password_file = self.store_password_file.as_deref().map(at_home);
+        let store = noted(StoreKind::parse(self.store.as_deref(), password_file), StoreKind::Embedded, &mut wrong);
         let secret = secret(self.secret.clone(), self.secret_file.as_deref(), &mut wrong);
         let api = address("api", self.api.as_deref(), API, &mut wrong);
         let peer = address("peer", self.peer.as_deref(), ([127, 0, 0, 1], 7071).into(), &mut wrong);

@@ -62,6 +62,9 @@ pub struct RawConfig {
     /// Where the cluster keeps its truth: embedded, memory, or a database that all nodes reach: postgres://USER@HOST/DATABASE or dynamodb://TABLE [default: embedded].
     #[arg(long, env = "TENURE_STORE", hide_env_values = true)]
     pub store: Option<String>,
+    /// Read the password of a PostgreSQL store from this file at each login, so that it can be rotated without a restart.
+    #[arg(long, env = "TENURE_STORE_PASSWORD_FILE", value_name = "FILE")]
+    pub store_password_file: Option<PathBuf>,
     /// A label of this node, for `placement.require`; may be given several times.
     #[arg(long, env = "TENURE_LABEL", value_name = LABEL, num_args = 1.., value_delimiter = ',')]
     #[serde(deserialize_with = "file::labels")]
@@ -208,6 +211,7 @@ impl RawConfig {
             force_new_cluster: self.force_new_cluster,
             role: self.role.or(file.role),
             store: self.store.or(file.store),
+            store_password_file: self.store_password_file.or(file.store_password_file),
             label: self.label.or(file.label),
             capacity: self.capacity.or(file.capacity),
             flows: self.flows.or(file.flows),

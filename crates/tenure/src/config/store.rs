@@ -1,6 +1,6 @@
 //! Where the cluster keeps its truth, as people say it.
 
-use std::{fmt, time::Duration};
+use std::{fmt, path::PathBuf, time::Duration};
 
 use clap::ValueEnum;
 use tenure_aws::DynamoDb;
@@ -60,6 +60,8 @@ pub struct DynamoDbStore {
     pub region: Option<String>,
     /// Where the service is, if it is not the region's.
     pub endpoint: Option<String>,
+    /// The IAM role to assume, if the process's own credentials are not to be used.
+    pub role_arn: Option<String>,
 }
 
 impl DynamoDbStore {
@@ -69,6 +71,7 @@ impl DynamoDbStore {
     /// No region is known, or an AWS setting is invalid.
     pub fn client(&self, connect_timeout: Duration) -> Result<DynamoDb, String> {
         DynamoDb::new(http::aws(connect_timeout)?, self.region.as_deref(), self.endpoint.as_deref())
+            .and_then(|client| client.with_role(self.role_arn.as_deref()))
             .map_err(|error| error.to_string())
     }
 }
@@ -77,6 +80,8 @@ impl DynamoDbStore {
 #[derive(Clone, PartialEq, Eq)]
 pub struct PostgresStore {
     url: String,
+    /// `--store-password-file`.
+    password_file: Option<PathBuf>,
     /// The table's name.
     pub table: String,
 }
@@ -88,7 +93,7 @@ impl PostgresStore {
     /// # Errors
     /// The connection string is wrong, or a file that it names.
     pub fn server(&self, host_timeout: Duration) -> Result<Server, String> {
-        Server::parse(&self.url, host_timeout)
+        Server::parse(&self.url, self.password_file.as_deref(), host_timeout)
     }
 }
 
@@ -107,13 +112,19 @@ impl StoreKind {
         }
     }
 
-    pub(super) fn parse(given: Option<&str>) -> Result<StoreKind, String> {
+    pub(super) fn parse(given: Option<&str>, password_file: Option<PathBuf>) -> Result<StoreKind, String> {
         let given = given.map(str::trim).unwrap_or("embedded");
         let scheme = given.split_once("://").map(|(scheme, _)| scheme.to_ascii_lowercase());
         match (given.to_ascii_lowercase().as_str(), scheme.as_deref()) {
+            (_, Some("postgres" | "postgresql")) => {
+                postgres(given, password_file).map_err(|why| format!("store: {why}"))
+            }
+            _ if password_file.is_some() => {
+                Err("store-password-file: only a PostgreSQL store has a password; set --store postgres://..."
+                    .to_owned())
+            }
             ("embedded", _) => Ok(StoreKind::Embedded),
             ("memory", _) => Ok(StoreKind::Memory),
-            (_, Some("postgres" | "postgresql")) => postgres(given).map_err(|why| format!("store: {why}")),
             (_, Some("dynamodb")) => dynamodb(given).map_err(|why| format!("store: {why}")),
             // What is no address may be a password that went astray.
             (_, None) => Err(format!("store: that is no store; there are {STORES}")),
@@ -127,13 +138,16 @@ pub fn schema(database: DatabaseKind, table: Option<&str>) -> String {
     match database {
         DatabaseKind::Postgres => tenure_store_journal::postgres::schema(table.unwrap_or(TABLE)),
         DatabaseKind::Dynamodb => {
-            tenure_store_journal::dynamodb::schema(table.unwrap_or(tenure_store_journal::dynamodb::TABLE), None)
+            let variable = |name| std::env::var(name).ok().filter(|region| !region.is_empty());
+            let region = variable("AWS_REGION").or_else(|| variable("AWS_DEFAULT_REGION"));
+            let table = table.unwrap_or(tenure_store_journal::dynamodb::TABLE);
+            tenure_store_journal::dynamodb::schema(table, region.as_deref())
         }
     }
 }
 
 /// The table is our own word in the connection string.
-fn postgres(url: &str) -> Result<StoreKind, String> {
+fn postgres(url: &str, password_file: Option<PathBuf>) -> Result<StoreKind, String> {
     let (place, parameters) = url.split_once('?').unwrap_or((url, ""));
     let (ours, theirs): (Vec<&str>, Vec<&str>) = parameters
         .split('&')
@@ -144,7 +158,8 @@ fn postgres(url: &str) -> Result<StoreKind, String> {
     if table.is_empty() || table.contains('\0') {
         return Err("table names no table".to_owned());
     }
-    let store = PostgresStore { url, table };
+    let store = PostgresStore { url, password_file, table };
+    // This checks the settings, and hides the password from flows on workers too. It does not connect.
     store.server(Duration::ZERO)?;
     Ok(StoreKind::Database(JournalDatabase::Postgres(store)))
 }
@@ -159,12 +174,13 @@ fn dynamodb(url: &str) -> Result<StoreKind, String> {
             "DynamoDB's tables have names of 3 to 255 letters, digits, `_`, `-` and `.`: dynamodb://TABLE".to_owned()
         );
     }
-    let mut store = DynamoDbStore { table: table.to_owned(), region: None, endpoint: None };
+    let mut store = DynamoDbStore { table: table.to_owned(), region: None, endpoint: None, role_arn: None };
     for (name, value) in words(parameters)? {
         match name.as_str() {
             "region" => store.region = Some(value),
             "endpoint" => store.endpoint = Some(value),
-            _ => return Err(format!("dynamodb:// has no parameter {name}; there are region and endpoint")),
+            "role_arn" => store.role_arn = Some(value),
+            _ => return Err(format!("dynamodb:// has no parameter {name}; there are region, endpoint and role_arn")),
         }
     }
     Ok(StoreKind::Database(JournalDatabase::DynamoDb(store)))
@@ -180,8 +196,19 @@ fn words(parameters: &str) -> Result<Vec<(String, String)>, String> {
 mod tests {
     use super::*;
 
+    fn parse(given: Option<&str>) -> Result<StoreKind, String> {
+        StoreKind::parse(given, None)
+    }
+
+    #[test]
+    fn a_password_file_needs_a_postgres_store_and_has_to_be_readable() {
+        let error = |store| StoreKind::parse(store, Some("/no/password".into())).unwrap_err();
+        assert!(error(None).starts_with("store-password-file: only a PostgreSQL store"));
+        assert!(error(Some("postgres://me@h/d")).contains("cannot read the password file /no/password"));
+    }
+
     fn parsed(text: &str) -> PostgresStore {
-        match StoreKind::parse(Some(text)) {
+        match parse(Some(text)) {
             Ok(StoreKind::Database(JournalDatabase::Postgres(store))) => store,
             other => panic!("{other:?}"),
         }
@@ -199,13 +226,18 @@ mod tests {
 
     #[test]
     fn a_table_of_dynamodb_may_name_its_region_and_endpoint() {
-        let store = DynamoDbStore { table: "tenure".to_owned(), region: Some("eu-west-1".to_owned()), endpoint: None };
-        let parsed = StoreKind::parse(Some("dynamodb://tenure?region=eu-west-1"));
+        let store = DynamoDbStore {
+            table: "tenure".to_owned(),
+            region: Some("eu-west-1".to_owned()),
+            endpoint: None,
+            role_arn: None,
+        };
+        let parsed = parse(Some("dynamodb://tenure?region=eu-west-1"));
         assert_eq!(parsed, Ok(StoreKind::Database(JournalDatabase::DynamoDb(store))));
         for (wrong, told) in
             [("dynamodb://", "dynamodb://TABLE"), ("dynamodb://a b", "letters"), ("dynamodb://abc?zone=1", "zone")]
         {
-            assert!(StoreKind::parse(Some(wrong)).is_err_and(|why| why.contains(told)), "{wrong}");
+            assert!(parse(Some(wrong)).is_err_and(|why| why.contains(told)), "{wrong}");
         }
     }
 
@@ -216,15 +248,15 @@ mod tests {
         for wrong in
             ["postgres://me:hunter2@@h/d", "postgres://me:hunter2@h/d?sslmod=x", "me:hunter2@h", "etcd://hunter2@h"]
         {
-            let complaint = StoreKind::parse(Some(wrong)).unwrap_err();
+            let complaint = parse(Some(wrong)).unwrap_err();
             assert!(complaint.starts_with("store: ") && !complaint.contains("hunter2"), "{complaint}");
         }
     }
 
     #[test]
     fn letter_case_and_space_around_a_name_do_not_matter() {
-        assert_eq!(StoreKind::parse(Some(" Embedded ")), Ok(StoreKind::Embedded));
-        assert_eq!(StoreKind::parse(None), Ok(StoreKind::Embedded));
-        assert_eq!(StoreKind::parse(Some("MEMORY")), Ok(StoreKind::Memory));
+        assert_eq!(parse(Some(" Embedded ")), Ok(StoreKind::Embedded));
+        assert_eq!(parse(None), Ok(StoreKind::Embedded));
+        assert_eq!(parse(Some("MEMORY")), Ok(StoreKind::Memory));
     }
 }

@@ -1,6 +1,6 @@
-//! A PostgreSQL server for others than sinks: found and logged in to in the same way.
+//! The PostgreSQL server of the store. It is found in the same way as a sink's, and has more sources of passwords.
 
-use std::{fmt, time::Duration};
+use std::{fmt, path::Path, time::Duration};
 
 use tokio::task::AbortHandle;
 use tokio_postgres::Client;
@@ -11,13 +11,18 @@ use super::address::{Address, Need};
 pub struct Server(Address);
 
 impl Server {
-    /// Reads a connection string, in either of libpq's forms, and the certificates that it names. Unless the string says
-    /// else, a host has `patience` to log somebody in.
+    /// Reads the store's connection string, in either of libpq's forms, and the files that it names. A host has
+    /// `host_timeout` to complete a login, unless the string sets `connect_timeout`.
+    ///
+    /// The password comes from the first of `password_file`, the string, `PGPASSWORD`, the string's `passfile` and
+    /// `PGPASSFILE`. From now on, flows and catalogs cannot read that variable or file.
     ///
     /// # Errors
-    /// What is wrong with it.
-    pub fn parse(text: &str, patience: Duration) -> Result<Server, String> {
-        Address::parse(text).map(|address| Server(address.within(patience))).map_err(|reason| reason.detail)
+    /// The string is invalid, or a file cannot be used.
+    pub fn parse(text: &str, password_file: Option<&Path>, host_timeout: Duration) -> Result<Server, String> {
+        let address = Address::of_store(text, password_file, |name| std::env::var(name).ok())?;
+        address.protect_password();
+        Ok(Server(address.within(host_timeout)))
     }
 
     /// Logs in under that name, to the server that takes writes. Gives the client, and the task that moves its bytes:

@@ -30,8 +30,11 @@ const NOT_READ: &str = "that file is not read here; write what it says into the 
 const NOT_CHECKED: &str = "this cannot be checked here";
 const NO_OAUTH: &str = "OAuth is not spoken here";
 
-static KNOWN: [(&str, Meaning); 52] = [
+/// libpq's parameters, and our own `aws_iam` and `aws_region`.
+static KNOWN: [(&str, Meaning); 54] = [
     ("application_name", Idle),
+    ("aws_iam", Used),
+    ("aws_region", Used),
     ("channel_binding", Used),
     ("client_encoding", Idle),
     ("connect_timeout", Used),
@@ -56,7 +59,7 @@ static KNOWN: [(&str, Meaning); 52] = [
     ("oauth_issuer", Refused(NO_OAUTH)),
     ("oauth_scope", Refused(NO_OAUTH)),
     ("options", Used),
-    ("passfile", Refused(NOT_READ)),
+    ("passfile", Used),
     ("password", Used),
     ("port", Used),
     ("replication", Refused("a sink writes tables")),

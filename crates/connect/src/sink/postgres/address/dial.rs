@@ -29,7 +29,7 @@ use tokio_postgres::{
 use tokio_postgres_rustls::MakeRustlsConnect;
 use tracing::debug;
 
-use super::{Address, Host, HostKind, PATIENCE, Wanted, refuses};
+use super::{Address, Host, HostKind, PATIENCE, Wanted, password::Passwords, refuses};
 use crate::{attempts::first_of, certificate, sink::postgres::session::spoken};
 
 /// A peer that acknowledges nothing for this long is gone.
@@ -65,6 +65,7 @@ impl Refusal {
 /// Who logs in how, and what for.
 struct Login {
     config: Config,
+    passwords: Passwords,
     tls: MakeRustlsConnect,
     /// With or without encryption, in this order.
     ways: &'static [SslMode],
@@ -72,10 +73,17 @@ struct Login {
     patience: Duration,
 }
 
+/// A host, and the password to send to it in place of the connection string's.
+#[derive(Clone, Copy)]
+struct Target<'a> {
+    host: &'a Host,
+    password: Option<&'a str>,
+}
+
 impl Address {
     /// Logs in under that name. Gives the client, and the task that moves its bytes: aborting it closes the
     /// socket at once. Takes no longer than twice the patience for one host, however many there are; and the
-    /// same again if only a copy is found.
+    /// same again if only a copy is found. Fetching AWS credentials for an IAM token comes on top of that.
     pub(in crate::sink::postgres) async fn connect(
         &self,
         application_name: &str,
@@ -96,7 +104,7 @@ impl Address {
         let Ok(login) = self.login("tenure-looks").await else { return false };
         let login = Login { wanted: Wanted::Any, ..login };
         let good = self.good.load(Ordering::Relaxed);
-        login.within_patience(&self.hosts[good % self.hosts.len()]).await.is_ok()
+        login.within_patience(self.target(&login, good % self.hosts.len())).await.is_ok()
     }
 
     async fn login(&self, application_name: &str) -> Result<Login, Reason> {
@@ -105,8 +113,10 @@ impl Address {
         let tls = Arc::clone(&self.tls);
         let read = tokio::task::spawn_blocking(move || tls.connector()).await;
         let tls = read.unwrap_or_else(|gone| Err(format!("reading certificates: {gone}"))).map_err(refuses)?;
+        let passwords = self.passwords().await.map_err(|why| self.unreachable(&[(0, Refusal::new(why))]))?;
         Ok(Login {
             config,
+            passwords,
             tls,
             ways: self.tls.ways(),
             wanted: self.wanted,
@@ -114,10 +124,14 @@ impl Address {
         })
     }
 
+    fn target<'a>(&'a self, login: &'a Login, index: usize) -> Target<'a> {
+        Target { host: &self.hosts[index], password: login.passwords.of_host(index) }
+    }
+
     async fn search(&self, login: &Login) -> Result<LoggedIn, Vec<(usize, Refusal)>> {
         let (count, good) = (self.hosts.len(), self.good.load(Ordering::Relaxed));
         let attempts = (0..count).map(|n| (good + n) % count).map(|n| async move {
-            match login.within_patience(&self.hosts[n]).await {
+            match login.within_patience(self.target(login, n)).await {
                 Ok(logged_in) => Ok((n, logged_in)),
                 Err(refusal) => Err((n, refusal)),
             }
@@ -142,31 +156,32 @@ impl Login {
         (self.patience / count.max(1) as u32).min(HEAD_START_MAX)
     }
 
-    async fn within_patience(&self, host: &Host) -> Result<LoggedIn, Refusal> {
+    async fn within_patience(&self, target: Target<'_>) -> Result<LoggedIn, Refusal> {
         let accepted = AtomicBool::new(false);
-        timeout(self.patience, self.at(host, &accepted)).await.unwrap_or_else(|_| {
+        timeout(self.patience, self.at(target, &accepted)).await.unwrap_or_else(|_| {
             let what = if accepted.into_inner() { "it accepts connections and does not answer" } else { "no answer" };
             Err(Refusal::new(format!("{what} within {:?}", self.patience)))
         })
     }
 
-    async fn at(&self, host: &Host, accepted: &AtomicBool) -> Result<LoggedIn, Refusal> {
+    async fn at(&self, target: Target<'_>, accepted: &AtomicBool) -> Result<LoggedIn, Refusal> {
+        let host = target.host;
         let addresses: Vec<SocketAddr> = match &host.at {
             HostKind::Socket(directory) => {
                 let socket = directory.join(format!(".s.PGSQL.{}", host.port));
                 let stream = UnixStream::connect(socket).await.map_err(Refusal::new)?;
                 accepted.store(true, Ordering::Relaxed);
                 // Nobody listens in between, and PostgreSQL encrypts nothing here.
-                let logged_in = self.over(stream, &host.name, SslMode::Disable).await;
-                return suited(logged_in.map_err(|error| Refusal::new(told(&error)))?, self.wanted).await;
+                let logged_in = self.over(stream, target, SslMode::Disable).await;
+                return suited(logged_in.map_err(|error| Refusal::new(self.failure(&error)))?, self.wanted).await;
             }
             HostKind::Ip(ip) => vec![(*ip, host.port).into()],
             HostKind::Named => lookup_host((host.name.as_str(), host.port)).await.map_err(Refusal::new)?.collect(),
         };
         let head_start = self.head_start(addresses.len());
-        let attempts = addresses.into_iter().map(|address| async move {
-            suited(self.at_address(address, &host.name, accepted).await?, self.wanted).await
-        });
+        let attempts = addresses
+            .into_iter()
+            .map(|address| async move { suited(self.at_address(address, target, accepted).await?, self.wanted).await });
         first_of(attempts, head_start).await.map_err(|refusals| {
             let mut whys: Vec<&str> = refusals.iter().map(|refusal| refusal.why.as_str()).collect();
             whys.dedup();
@@ -174,16 +189,21 @@ impl Login {
         })
     }
 
-    async fn at_address(&self, address: SocketAddr, name: &str, accepted: &AtomicBool) -> Result<LoggedIn, Refusal> {
+    async fn at_address(
+        &self,
+        address: SocketAddr,
+        target: Target<'_>,
+        accepted: &AtomicBool,
+    ) -> Result<LoggedIn, Refusal> {
         let mut whys: Vec<String> = Vec::new();
         for way in self.ways {
             let stream = TcpStream::connect(address).await.map_err(Refusal::new)?;
             accepted.store(true, Ordering::Relaxed);
             attentive(&stream).map_err(Refusal::new)?;
-            match self.over(stream, name, *way).await {
+            match self.over(stream, target, *way).await {
                 Ok(logged_in) => return Ok(logged_in),
                 Err(error) => {
-                    whys.push(told(&error));
+                    whys.push(self.failure(&error));
                     if !is_about_encryption(&error) {
                         break;
                     }
@@ -194,15 +214,30 @@ impl Login {
         Err(Refusal::new(whys.join("; ")))
     }
 
-    async fn over<S>(&self, stream: S, name: &str, way: SslMode) -> Result<LoggedIn, tokio_postgres::Error>
+    async fn over<S>(&self, stream: S, target: Target<'_>, way: SslMode) -> Result<LoggedIn, tokio_postgres::Error>
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let mut config = self.config.clone();
         config.ssl_mode(way);
-        let Ok(tls) = MakeTlsConnect::<S>::make_tls_connect(&mut self.tls.clone(), name);
+        if let Some(password) = target.password {
+            config.password(password);
+        }
+        let Ok(tls) = MakeTlsConnect::<S>::make_tls_connect(&mut self.tls.clone(), &target.host.name);
         let (client, connection) = Box::pin(config.connect_raw(stream, tls)).await?;
         Ok((client, Box::pin(drive(connection))))
+    }
+
+    /// Describes a failed login. If authentication failed, it adds where the password came from.
+    fn failure(&self, error: &tokio_postgres::Error) -> String {
+        let why = told(error);
+        // The driver has no code for a server that asks for a password when there is none.
+        let is_authentication =
+            error.code().map_or(why.contains("password missing"), |code| code.code().starts_with("28"));
+        match is_authentication.then(|| self.passwords.rejected()).flatten() {
+            Some(origin) => format!("{why} ({origin})"),
+            None => why,
+        }
     }
 }
 

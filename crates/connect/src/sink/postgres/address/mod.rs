@@ -3,6 +3,9 @@
 
 mod conninfo;
 mod dial;
+mod iam;
+mod passfile;
+mod password;
 #[cfg(test)]
 mod tests;
 mod tls;
@@ -10,7 +13,7 @@ mod tls;
 use std::{
     fmt,
     net::IpAddr,
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::{Arc, atomic::AtomicUsize},
     time::Duration,
 };
@@ -22,7 +25,7 @@ use tokio_postgres::{
 };
 
 pub(super) use self::dial::Need;
-use self::{conninfo::Given, tls::Tls};
+use self::{conninfo::Given, iam::Iam, password::PasswordSource, tls::Tls};
 
 /// How long a server may take until somebody is logged in, unless `connect_timeout` says else.
 const PATIENCE: Duration = Duration::from_secs(3);
@@ -32,6 +35,7 @@ const PORT: u16 = 5432;
 pub(super) struct Address {
     /// Who logs in, and to which database.
     login: Config,
+    password: PasswordSource,
     hosts: Vec<Host>,
     /// What a server must be able to do.
     wanted: Wanted,
@@ -78,6 +82,39 @@ impl Address {
     /// Reads a connection string and no file.
     pub(super) fn understood(text: &str) -> Result<Address, String> {
         let given = Given::read(text)?;
+        if given.get("passfile").is_some() {
+            return Err(
+                "the connection string has the parameter passfile: that file is not read here, but only for the \
+                        store; write the password into the connection string"
+                    .to_owned(),
+            );
+        }
+        Address::from_parameters(&given)
+    }
+
+    /// Reads the store's connection string, and the files that it names. The password may also come from
+    /// `password_file`, from a `passfile`, or from libpq's environment variables, which `variable` looks up.
+    pub(super) fn of_store(
+        text: &str,
+        password_file: Option<&Path>,
+        variable: impl Fn(&str) -> Option<String>,
+    ) -> Result<Address, String> {
+        let given = Given::read(text)?;
+        let mut address = Address::from_parameters(&given)?;
+        address.password = address.password.for_store(&given, password_file, variable)?;
+        if let PasswordSource::File(path) = &address.password {
+            password::read_password_file(path)?;
+        }
+        address.tls.connector()?;
+        Ok(address)
+    }
+
+    /// From now on, flows and catalogs cannot read the variable or the file that the password comes from.
+    pub(super) fn protect_password(&self) {
+        self.password.protect();
+    }
+
+    fn from_parameters(given: &Given) -> Result<Address, String> {
         let patience = match given.get("connect_timeout").map(str::parse::<i64>) {
             None => None,
             Some(Ok(seconds)) => u64::try_from(seconds).ok().filter(|s| *s > 0).map(Duration::from_secs),
@@ -86,12 +123,16 @@ impl Address {
         let servers = [("any", Wanted::Any), ("read-write", Wanted::Writes), ("primary", Wanted::Primary)];
         let wanted = given.one_of("target_session_attrs", &servers);
         let wanted = wanted.map_err(|error| format!("{error}: a sink writes"))?;
+        let (login, hosts) = (login(given)?, hosts(given)?);
+        let iam = Iam::asked(given, &hosts)?;
+        let tls = Arc::new(Tls::asked(given, iam.is_some())?);
         Ok(Address {
-            login: login(&given)?,
-            hosts: hosts(&given)?,
+            login,
+            password: iam.map_or(PasswordSource::ConnectionString, PasswordSource::Iam),
+            hosts,
             wanted: wanted.unwrap_or(Wanted::Writes),
             patience,
-            tls: Arc::new(Tls::asked(&given)?),
+            tls,
             good: AtomicUsize::new(0),
         })
     }

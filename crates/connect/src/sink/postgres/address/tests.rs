@@ -79,6 +79,23 @@ fn what_cannot_be_kept_is_named_and_nothing_else() {
 }
 
 #[test]
+fn iam_authentication_needs_tls_and_a_user_and_excludes_a_password() {
+    let requires_tls = |text| Address::understood(text).unwrap().secrets().1;
+    assert!(requires_tls("postgres://u@h/d?aws_iam=true") && !requires_tls("postgres://u@h/d?aws_iam=false"));
+    for (text, named) in [
+        ("postgres://u@h/d?aws_iam=true&sslmode=prefer", "needs sslmode=require"),
+        ("postgres://u@h/d?aws_iam=true&sslmode=disable", "needs sslmode=require"),
+        ("host=/run/postgresql user=u aws_iam=true", "needs TLS"),
+        ("postgres://h/d?aws_iam=true", "needs a user"),
+        ("postgres://u:p@h/d?aws_iam=true", "remove the password"),
+        ("postgres://u@h/d?aws_iam=yes", "aws_iam can only be true, false"),
+        ("postgres://u@h/d?aws_region=eu-west-1", "aws_region needs aws_iam=true"),
+    ] {
+        assert!(shown(text).contains(named), "{text}: {}", shown(text));
+    }
+}
+
+#[test]
 fn a_character_that_a_url_uses_itself_is_refused_where_it_can_end_the_password() {
     for text in ["postgres://u:p@ss@h/d", "postgres://u:12/34@h/d", "postgres://h/d?user=me@work&password=p"] {
         assert!(shown(text).contains("write `@` as %40"), "{text}: {}", shown(text));

@@ -60,7 +60,9 @@ impl Tls {
     /// As with libpq, `require` and less ask nobody who the server is, unless `sslrootcert` names whom to
     /// trust. Unlike libpq's, nothing in the home directory counts: a node's service has none, or another
     /// one than the person who tried the string.
-    pub(super) fn asked(given: &Given) -> Result<Tls, String> {
+    ///
+    /// With `sends_token`, encryption is required, because an IAM token is sent as a cleartext password.
+    pub(super) fn asked(given: &Given, sends_token: bool) -> Result<Tls, String> {
         let modes = [
             ("disable", (Mode::Disable, Check::Nothing)),
             ("allow", (Mode::Allow, Check::Nothing)),
@@ -74,9 +76,13 @@ impl Tls {
         let asked = given.one_of("sslmode", &modes)?;
         let (mode, check) = match asked {
             None if system => (Mode::Require, Check::IssuerAndName),
+            None if sends_token => (Mode::Require, Check::Nothing),
             None => (Mode::Prefer, Check::Nothing),
             Some(asked) => asked,
         };
+        if sends_token && mode != Mode::Require {
+            return Err("aws_iam=true needs sslmode=require, verify-ca or verify-full".to_owned());
+        }
         // The world's authorities give a certificate to anybody, for a name of his own.
         if system && check != Check::IssuerAndName {
             return Err("sslrootcert=system needs sslmode=verify-full".to_owned());
