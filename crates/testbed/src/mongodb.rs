@@ -1,8 +1,11 @@
 //! A MongoDB server.
 
+mod documentdb;
+mod wire;
+
 use std::{
     fs,
-    io::{self, Read, Write},
+    io::{self, Write},
     net::TcpStream,
     os::unix::process::CommandExt,
     process::{Child, Command, Stdio},
@@ -12,6 +15,8 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 
+pub use self::documentdb::DocumentDb;
+use self::wire::{BOOLEAN, STRING};
 use crate::{port::free_port, processes::children, server::GUARD};
 
 /// Names the program.
@@ -78,18 +83,9 @@ impl MongoDb {
         }
     }
 
-    /// Sends `{ NAME: true, $db: "admin" }` as an `OP_MSG`: the driver would cost every user of this crate minutes.
+    /// Sends `{ NAME: true, $db: "admin" }`.
     fn command(&self, name: &str) -> io::Result<Vec<u8>> {
-        let sized = |bytes: Vec<u8>| [&(bytes.len() as u32 + 4).to_le_bytes()[..], &bytes].concat();
-        let document = sized(format!("\x08{name}\0\x01\x02$db\0\x06\0\0\0admin\0\0").into());
-        let head = [1_u32, 0, 2013, 0].map(u32::to_le_bytes).concat();
-        let mut stream = TcpStream::connect(("127.0.0.1", self.port))?;
-        stream.set_read_timeout(Some(PATIENCE))?;
-        stream.write_all(&sized([head, vec![0], document].concat()))?;
-        let mut length = [0; 4];
-        stream.read_exact(&mut length)?;
-        let mut answer = vec![0; u32::from_le_bytes(length) as usize - 4];
-        stream.read_exact(&mut answer).map(|()| answer)
+        exchange(self.port, &wire::document(&[(BOOLEAN, name, &[1]), (STRING, "$db", &wire::string("admin"))]))
     }
 
     /// Sends the server a signal.
@@ -116,4 +112,12 @@ impl Drop for MongoDb {
         // Waiting closes the guard's input, at which it ends the server.
         let _ended = self.guard.wait();
     }
+}
+
+/// Sends a command on a connection of its own, and returns the response message.
+fn exchange(port: u16, command: &[u8]) -> io::Result<Vec<u8>> {
+    let mut stream = TcpStream::connect(("127.0.0.1", port))?;
+    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.write_all(&wire::message(None, command))?;
+    wire::read_message(&mut stream)
 }
