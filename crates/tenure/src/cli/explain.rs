@@ -11,7 +11,7 @@ use tenure_core::{
         Fencing, OnLeaseLoss, Promise, Replay, Spec,
         promise::promise,
         reason::{self, About},
-        spec::{Codec, PositionOrder, Sink},
+        spec::{Codec, OnConflict, PositionOrder, Sink},
     },
     session::Timing,
 };
@@ -268,10 +268,15 @@ fn notes(spec: &Spec, promise: Promise) -> Vec<String> {
             notes.push("a holder frozen inside a transaction is ended by the next one's claim, within half a second".to_owned());
             notes.push("`sslmode` in the connection string means what it means to psql: `verify-full` checks whose server it is; `require`, or none, does so only if `sslrootcert` is given".to_owned());
         }
-        Sink::MongoDb(_) => notes.extend([
-            "it needs transactions: a replica set (one member is enough) or a sharded cluster",
+        Sink::MongoDb(sink) => notes.extend([
+            "it needs transactions: a replica set (one member is enough), a sharded cluster, or Amazon DocumentDB 5.0 or later (not elastic)",
             "a holder frozen inside a transaction is ended by the next one's claim within two seconds if all nodes use one user, else by the server after a minute",
-            "a record whose `_id` or unique key is there already is set aside, and updates nothing; a hundred in a row stop the flow",
+            match sink.on_conflict {
+                None => "a record whose `_id` or unique key is already stored is rejected, and a hundred in a row stop the flow; `on_conflict: skip` or `update` changes that",
+                Some(OnConflict::Skip) => "`on_conflict: skip`: a record whose `_id` or unique key is already stored is left out",
+                Some(OnConflict::Update) if sink.fields.is_empty() => "`on_conflict: update`: a record replaces the document with the same `_id` or unique key",
+                Some(OnConflict::Update) => "`on_conflict: update`: a record sets the flow's fields in the document with the same `_id` or unique key, and keeps the others",
+            },
         ].map(str::to_owned)),
         Sink::Http(_) => notes.push("records that the codec cannot read are not sent, and are kept in `rejected/` in the data directory of the node".to_owned()),
         Sink::Stdout(_) => notes.push("the records go to the standard output of whichever node has the flow".to_owned()),

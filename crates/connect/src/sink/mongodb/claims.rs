@@ -167,12 +167,39 @@ async fn make_collections(connected: &Connected, claims: &mut Vec<Claim>) -> Res
         rejected::make_collection(&client.database).await?;
     }
     for name in new.into_iter().flatten() {
-        match collections::ensure(&client.database, &name, None).await {
+        match prepare_collection(connected, &name, claims).await {
             Err(error) if consequence(&error) == Consequence::Refused => {
                 fail(claims, &client.blame(&error), |claim| collection(claim).as_ref() == Some(&name));
             }
             made => made?,
         }
+    }
+    Ok(())
+}
+
+/// Creates the collection if it is missing, and gives its unique indexes to the flows that have `on_conflict`.
+async fn prepare_collection(connected: &Connected, name: &str, claims: &mut Vec<Claim>) -> Result<(), Error> {
+    let client = &connected.client;
+    collections::ensure(&client.database, name, None).await?;
+    let needs_keys =
+        |claim: &Claim| claim.shape.clone().filter(|it| *it.collection == *name && it.on_conflict.is_some());
+    if !claims.iter().any(|claim| needs_keys(claim).is_some()) {
+        return Ok(());
+    }
+    match collections::unique_keys(&client.database, name).await {
+        Ok(keys) => {
+            claims.iter().filter_map(needs_keys).for_each(|shape| shape.set_keys(&keys));
+            let detail = format!(
+                "collection {name} has no unique index on the flow's fields, so `on_conflict: update` cannot find the \
+                 document to update; create one, or add `_id` to `fields`"
+            );
+            let lacks_key = |claim: &mut Claim| needs_keys(claim).is_some_and(|shape| shape.lacks_key(&keys));
+            fail(claims, &client.reason(Code::SinkRefuses, detail), lacks_key);
+        }
+        Err(error) if consequence(&error) == Consequence::Refused => {
+            fail(claims, &client.blame(&error), |claim| needs_keys(claim).is_some());
+        }
+        Err(error) => return Err(error),
     }
     Ok(())
 }

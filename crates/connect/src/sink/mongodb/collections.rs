@@ -1,12 +1,16 @@
-//! Collections are made before their first transaction, which on some servers can make none.
+//! Creates collections before their first transaction, because some servers cannot create them within one, and reads
+//! their unique indexes.
 
 use mongodb::{
     Database,
-    bson::{Document, doc},
+    bson::{Bson, Document, doc},
     error::Error,
 };
 
 use super::error::{NAMESPACE_EXISTS, UNAUTHORIZED, code};
+
+/// The fields of a unique index, as paths such as `data.id`.
+pub(super) type UniqueKey = Vec<String>;
 
 /// Makes the collection, with that index, if it is missing; refuses one that takes no transactions.
 pub(super) async fn ensure(database: &Database, name: &str, index: Option<Document>) -> Result<(), Error> {
@@ -15,7 +19,7 @@ pub(super) async fn ensure(database: &Database, name: &str, index: Option<Docume
         Err(error) if code(&error) == Some(UNAUTHORIZED) => return Ok(()),
         listed => listed?,
     };
-    if let Some(found) = first(&listed) {
+    if let Some(found) = first_batch(&listed).next() {
         let is_capped = found.get_document("options").and_then(|options| options.get_bool("capped")).unwrap_or(false);
         return match if is_capped { "capped collection" } else { found.get_str("type").unwrap_or("collection") } {
             "collection" => Ok(()),
@@ -34,6 +38,30 @@ pub(super) async fn ensure(database: &Database, name: &str, index: Option<Docume
     }
 }
 
-fn first(listed: &Document) -> Option<&Document> {
-    listed.get_document("cursor").ok()?.get_array("firstBatch").ok()?.first()?.as_document()
+/// The unique indexes other than `_id` whose conflicts a query for equal values finds. That excludes partial indexes,
+/// and those with another collation than the collection's.
+pub(super) async fn unique_keys(database: &Database, name: &str) -> Result<Vec<UniqueKey>, Error> {
+    // A collection has at most 64 indexes, so the first batch has all of them.
+    let listed = database.run_command(doc! { "listIndexes": name }).await?;
+    let indexes: Vec<_> = first_batch(&listed).filter_map(|it| Some((it, it.get_document("key").ok()?))).collect();
+    // The index of `_id` always has the collection's collation.
+    let of_id = indexes.iter().find(|(_, fields)| fields.keys().eq(["_id"]));
+    let collation = of_id.and_then(|(index, _)| index.get("collation"));
+    let mut keys = Vec::new();
+    for (index, fields) in &indexes {
+        let is_unique = matches!(index.get("unique"), Some(Bson::Boolean(true) | Bson::Int32(1) | Bson::Double(1.0)));
+        let is_plain = !index.contains_key("partialFilterExpression")
+            && index.get("collation") == collation
+            && fields.values().all(|direction| direction.as_str().is_none());
+        if is_unique && is_plain && !fields.contains_key("_id") {
+            keys.push(fields.keys().cloned().collect());
+        }
+    }
+    Ok(keys)
+}
+
+/// The documents in the response to a command that opens a cursor.
+pub(super) fn first_batch(response: &Document) -> impl Iterator<Item = &Document> {
+    let batch = response.get_document("cursor").and_then(|cursor| cursor.get_array("firstBatch"));
+    batch.into_iter().flatten().filter_map(Bson::as_document)
 }

@@ -1,11 +1,15 @@
 //! One flow's batch as documents. They are made in the flow's own task; the writer only sends them.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use mongodb::bson::{RawBson, RawDocumentBuf, rawdoc};
-use tenure_core::flow::spec::{FieldType, MongoDbSink};
+use tenure_core::flow::spec::{FieldType, MongoDbSink, OnConflict};
 
-use super::value::{key, value};
+use super::{
+    collections::UniqueKey,
+    conflict::{ConflictRule, DocumentWrite},
+    value::{key, value},
+};
 use crate::{
     record::{Batch, Cell, Row},
     sink::committer::{Payload, RefusedRow, Target},
@@ -21,20 +25,40 @@ pub(super) struct Shape {
     /// Empty: the record is the document.
     pub(super) fields: Vec<Box<str>>,
     types: Vec<Option<FieldType>>,
+    pub(super) on_conflict: Option<OnConflict>,
+    /// The collection's unique indexes at the last claim. They are only read for a flow with `on_conflict`.
+    keys: Mutex<Arc<[UniqueKey]>>,
 }
 
 impl Shape {
     pub(super) fn of(sink: &MongoDbSink, about: Box<str>) -> Shape {
         let fields = sink.fields.keys().map(|name| name.as_str().into()).collect();
         let types = sink.fields.values().map(|field| field.sql_type().and_then(FieldType::named)).collect();
-        Shape { collection: sink.collection.as_str().into(), about, fields, types }
+        let (collection, on_conflict) = (sink.collection.as_str().into(), sink.on_conflict);
+        Shape { collection, about, fields, types, on_conflict, keys: Mutex::default() }
     }
 
-    fn document(&self, row: Row<'_>) -> Result<RawDocumentBuf, String> {
-        let document = if self.fields.is_empty() { whole(row) } else { self.chosen(row) }?;
-        match document.as_bytes().len() {
+    pub(super) fn set_keys(&self, keys: &[UniqueKey]) {
+        *self.keys.lock().unwrap_or_else(PoisonError::into_inner) = keys.into();
+    }
+
+    /// True if the flow is meant to update documents, but its fields can never include one of these keys, or `_id`.
+    pub(super) fn lacks_key(&self, keys: &[UniqueKey]) -> bool {
+        let is_mapped = |path: &str| self.fields.iter().any(|field| path.split('.').next() == Some(&**field));
+        let has_key = is_mapped("_id") || keys.iter().any(|paths| paths.iter().all(|path| is_mapped(path)));
+        self.on_conflict == Some(OnConflict::Update) && !self.fields.is_empty() && !has_key
+    }
+
+    fn write(&self, row: Row<'_>, keys: &[UniqueKey]) -> Result<DocumentWrite, String> {
+        let is_whole_record = self.fields.is_empty();
+        let document = if is_whole_record { whole(row) } else { self.chosen(row) }?;
+        let write = match self.on_conflict {
+            Some(on_conflict) => ConflictRule { on_conflict, is_whole_record, keys }.write(document),
+            None => DocumentWrite::Insert(document),
+        };
+        match write.size() {
             size if size > DOCUMENT_MAX => Err(format!("as a document it has {size} bytes, and MongoDB takes 16 MiB")),
-            _ => Ok(document),
+            _ => Ok(write),
         }
     }
 
@@ -63,7 +87,7 @@ pub(super) struct Encoded {
     pub(super) batch: Batch,
     pub(super) shape: Arc<Shape>,
     /// One for each row; empty for those that are unfit.
-    pub(super) documents: Vec<RawDocumentBuf>,
+    pub(super) writes: Vec<DocumentWrite>,
     unfit: Vec<RefusedRow>,
     weight: usize,
     refused_before: u32,
@@ -71,19 +95,20 @@ pub(super) struct Encoded {
 
 impl Encoded {
     pub(super) fn of(batch: Batch, shape: Arc<Shape>, refused_before: u32) -> Encoded {
-        let (mut documents, mut unfit) = (Vec::with_capacity(batch.rows.len()), Vec::new());
+        let keys = Arc::clone(&shape.keys.lock().unwrap_or_else(PoisonError::into_inner));
+        let (mut writes, mut unfit) = (Vec::with_capacity(batch.rows.len()), Vec::new());
         for (row, cells) in batch.rows.iter().enumerate() {
-            let document = shape.document(cells).map_err(|error| unfit.push(RefusedRow { row, error: error.into() }));
-            documents.push(document.unwrap_or_default());
+            let write = shape.write(cells, &keys).map_err(|error| unfit.push(RefusedRow { row, error: error.into() }));
+            writes.push(write.unwrap_or_else(|()| DocumentWrite::Insert(RawDocumentBuf::new())));
         }
-        let weight = batch.weight().max(documents.iter().map(|document| document.as_bytes().len()).sum());
-        Encoded { batch, shape, documents, unfit, weight, refused_before }
+        let weight = batch.weight().max(writes.iter().map(DocumentWrite::size).sum());
+        Encoded { batch, shape, writes, unfit, weight, refused_before }
     }
 }
 
 impl Payload for Encoded {
     fn rows(&self) -> usize {
-        self.documents.len()
+        self.writes.len()
     }
     fn rejected(&self) -> usize {
         self.batch.rejected.len()

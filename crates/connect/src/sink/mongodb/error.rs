@@ -1,8 +1,8 @@
 //! Whose fault an error is, and its words.
 
 use mongodb::{
-    bson::Document,
-    error::{Error, ErrorKind, IndexedWriteError, TRANSIENT_TRANSACTION_ERROR, WriteFailure},
+    bson::{Bson, Document},
+    error::{Error, ErrorKind, TRANSIENT_TRANSACTION_ERROR, WriteFailure},
 };
 
 pub(super) const UNAUTHORIZED: i32 = 13;
@@ -27,6 +27,8 @@ pub(super) fn consequence(error: &Error) -> Consequence {
     match (code(error), refused_document(error)) {
         // A key that is there, a validator; a value, a depth, a name, an `_id`, a shard key or a size that there cannot be.
         (Some(DUPLICATE_KEY | 121 | 2 | 15 | 52 | 53 | 57 | 61 | 10334), Some(first))
+        // An update that would change an immutable field, or make the document too large.
+        | (Some(66 | 17419 | 17420), Some(first))
         // What an index cannot hold: parallel arrays, shapes and points, a hashed array, a language, a long key.
         | (Some(171 | 13026 | 13027 | 16755 | 16804 | 16766 | 17261 | 17262 | 17280), Some(first)) => Consequence::Row(first.index),
         // LockTimeout, MaxTimeMSExpired, WriteConflict, NoSuchTransaction, a transaction's lifetime, Interrupted.
@@ -42,6 +44,7 @@ pub(super) fn consequence(error: &Error) -> Consequence {
             | ErrorKind::InvalidTlsConfig { .. }
             | ErrorKind::Authentication { .. }
             | ErrorKind::Custom(_) => Consequence::Refused,
+            ErrorKind::ServerSelection { ref message, .. } if is_incompatible(message) => Consequence::Refused,
             _ => Consequence::Lost,
         },
     }
@@ -49,8 +52,20 @@ pub(super) fn consequence(error: &Error) -> Consequence {
 
 /// A statement that failed within a command that did not.
 struct StatementError {
+    index: usize,
     code: i32,
     message: String,
+    details: Option<Document>,
+}
+
+/// The first document that a command failed on.
+#[derive(Clone, Copy)]
+struct RefusedDocument<'e> {
+    index: usize,
+    code: i32,
+    message: &'e str,
+    /// The validation rule that it broke.
+    rule: Option<&'e Bson>,
 }
 
 /// Errors of single statements come within an answer that says `ok`.
@@ -58,7 +73,9 @@ pub(super) fn statement_errors(answer: &Document) -> impl Iterator<Item = Error>
     let errors = answer.get_array("writeErrors").into_iter().flatten().filter_map(|error| error.as_document());
     errors.map(|error| {
         let message = error.get_str("errmsg").unwrap_or_default().to_owned();
-        Error::custom(StatementError { code: error.get_i32("code").unwrap_or_default(), message })
+        let [index, code] = ["index", "code"].map(|name| error.get_i32(name).unwrap_or_default());
+        let details = error.get_document("errInfo").ok().cloned();
+        Error::custom(StatementError { index: index as usize, code, message, details })
     })
 }
 
@@ -71,24 +88,31 @@ fn of_server(error: &Error) -> Option<(i32, &str)> {
         ErrorKind::Command(it) => Some((it.code, &it.message)),
         ErrorKind::Write(WriteFailure::WriteError(it)) => Some((it.code, &it.message)),
         ErrorKind::Write(WriteFailure::WriteConcernError(it)) => Some((it.code, &it.message)),
-        ErrorKind::Custom(_) => error.get_custom().map(|it: &StatementError| (it.code, it.message.as_str())),
-        _ => refused_document(error).map(|it| (it.code, it.message.as_str())),
+        _ => refused_document(error).map(|it| (it.code, it.message)),
     }
 }
 
-fn refused_document(error: &Error) -> Option<&IndexedWriteError> {
-    if let ErrorKind::InsertMany(many) = &*error.kind { many.write_errors.as_ref()?.first() } else { None }
+fn refused_document(error: &Error) -> Option<RefusedDocument<'_>> {
+    let (index, code, message, details) = if let ErrorKind::InsertMany(many) = &*error.kind {
+        many.write_errors.as_ref()?.first().map(|it| (it.index, it.code, &it.message, &it.details))?
+    } else {
+        error.get_custom().map(|it: &StatementError| (it.index, it.code, &it.message, &it.details))?
+    };
+    Some(RefusedDocument { index, code, message, rule: details.as_ref().and_then(|it| it.get("details")) })
 }
 
 /// The server's or the driver's words, without the commands and topologies that they quote.
 pub(crate) fn spoken(error: &Error) -> String {
-    let rule = refused_document(error).and_then(|first| first.details.as_ref()?.get("details"));
+    let rule = refused_document(error).and_then(|first| first.rule);
     match (of_server(error), &*error.kind) {
         (Some((UNAUTHORIZED, words)), _) => {
             let words = words.split(',').next().unwrap_or_default().replace("{ ", "");
             format!("{words}; the url needs a user with the role readWrite on the database")
         }
         (Some((_, words)), _) => rule.map_or_else(|| words.to_owned(), |rule| format!("{words}: {rule}")),
+        (None, ErrorKind::ServerSelection { message, .. }) if is_incompatible(message) => {
+            format!("{message} Amazon DocumentDB must be 5.0 or later")
+        }
         (None, ErrorKind::ServerSelection { message, .. }) => no_primary(message),
         (None, ErrorKind::Authentication { message, .. }) => {
             format!("{message} Look at the url's user and password, and at authSource, which is often admin")
@@ -96,6 +120,11 @@ pub(crate) fn spoken(error: &Error) -> String {
         (None, ErrorKind::InvalidArgument { message, .. }) => message.clone(),
         (None, kind) => error.get_custom::<String>().cloned().unwrap_or_else(|| kind.to_string()),
     }
+}
+
+/// The driver reports a server whose protocol version it does not support as a failure to select a server.
+fn is_incompatible(message: &str) -> bool {
+    message.starts_with("Server at ") && message.contains("wire version")
 }
 
 /// The driver has what it knows of each server in its message only.
@@ -110,6 +139,12 @@ fn no_primary(message: &str) -> String {
     if servers.is_empty() {
         return "no server is of the replica set that the url names; look at its replicaSet".to_owned();
     }
-    let remedy = if message.contains("RsGhost") { "; a new replica set needs rs.initiate()" } else { "" };
+    let remedy = if message.contains("RsGhost") {
+        "; a new replica set needs rs.initiate()"
+    } else if message.contains("UnknownIssuer") {
+        "; name the certificate authority with tlsCAFile or SSL_CERT_FILE (for Amazon DocumentDB, the RDS bundle)"
+    } else {
+        ""
+    };
     format!("no primary answers ({}){remedy}", servers.join("; "))
 }

@@ -9,6 +9,8 @@ mod address;
 mod rejected;
 mod claims;
 mod collections;
+mod conflict;
+mod documents;
 mod handle;
 mod encoded;
 mod error;

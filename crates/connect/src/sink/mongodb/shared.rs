@@ -73,7 +73,9 @@ impl Shared {
         if !is_router && !server.contains_key("setName") && !server.contains_key("isreplicaset") {
             return Err(client.reason(Code::SinkRefuses, STANDALONE));
         }
-        let session = client.database.client().start_session().await.map_err(|error| client.blame(&error))?;
+        // Amazon DocumentDB rejects causally consistent sessions. The fences order the transactions without it.
+        let session = client.database.client().start_session().causal_consistency(false);
+        let session = session.await.map_err(|error| client.blame(&error))?;
         let session_id = session.id().get("id").cloned().unwrap_or_default();
         Ok(Connected { client, session: session.into(), session_id })
     }

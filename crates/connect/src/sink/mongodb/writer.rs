@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use mongodb::{
     ClientSession,
-    bson::{Document, RawDocumentBuf, doc},
+    bson::{Document, doc},
     error::Error,
 };
 use tenure_core::{flow::reason::Code, id::FlowId};
@@ -12,8 +12,10 @@ use tokio::sync::mpsc;
 
 use super::{
     address::MongoDbClient,
+    conflict::DocumentWrite,
+    documents::{CollectionWriter, FailedCommand},
     encoded::Encoded,
-    error::{Consequence, consequence, spoken, statement_errors},
+    error::{Consequence, DUPLICATE_KEY, code, consequence, spoken, statement_errors},
     fence::{self, FENCES},
     rejected,
     shared::Shared,
@@ -25,6 +27,9 @@ use crate::sink::{
 
 /// What is not aborted by then ends with the session's next transaction, or by the next claim.
 const ABORT_MAX: Duration = Duration::from_millis(200);
+
+const ADD_ON_CONFLICT: &str = "; if the feed repeats stored records, set `on_conflict: skip` or `update` in the sink";
+const OTHER_KEY: &str = "; `on_conflict` does not apply to this key (see docs/mongodb.md)";
 
 /// Ends when the hub does.
 pub(super) async fn run(shared: Arc<Shared>, mut orders: mpsc::UnboundedReceiver<Order<Encoded>>, answers: Answers) {
@@ -160,16 +165,24 @@ impl Writer<'_> {
     }
 
     async fn insert(&mut self, members: &[Member<Encoded>]) -> Step {
-        let mut collections: BTreeMap<&Target, (Vec<_>, Vec<&RawDocumentBuf>)> = BTreeMap::new();
+        // Flows with `on_conflict` are grouped apart from the others, because they need another command.
+        let mut groups: BTreeMap<(&Target, bool), (Vec<_>, Vec<&DocumentWrite>)> = BTreeMap::new();
         for Member { what, rows, .. } in members.iter().filter(|member| !member.rows.is_empty()) {
-            let rows = rows.iter().cloned().flatten().map(|row| ((what.ticket, row), &what.load.documents[row]));
-            collections.entry(&what.target).or_default().extend(rows);
+            let rows = rows.iter().cloned().flatten().map(|row| ((what.ticket, row), &what.load.writes[row]));
+            groups.entry((&what.target, what.load.shape.on_conflict.is_some())).or_default().extend(rows);
         }
-        for (name, (sent, documents)) in collections {
-            let collection = self.client.database.collection::<RawDocumentBuf>(name);
-            let Err(error) = collection.insert_many(documents).session(&mut *self.session).await else { continue };
+        for ((name, has_on_conflict), (sent, writes)) in groups {
+            let mut writer =
+                CollectionWriter { database: &self.client.database, collection: name, session: self.session };
+            let Err(FailedCommand { offset, error }) = writer.write(&writes).await else { continue };
             let Consequence::Row(index) = consequence(&error) else { return Err(self.meaning(&error, Some(name))) };
-            let (error, target, row) = (spoken(&error).into(), Some(Arc::clone(name)), sent.get(index).copied());
+            let remedy = match (code(&error), has_on_conflict) {
+                (Some(DUPLICATE_KEY), false) => ADD_ON_CONFLICT,
+                (Some(DUPLICATE_KEY), true) => OTHER_KEY,
+                _ => "",
+            };
+            let (error, target) = ((spoken(&error) + remedy).into(), Some(Arc::clone(name)));
+            let row = sent.get(offset + index).copied();
             return Err(Answer::Refused(RowRefusal { error, target, row, fault: Fault::Row }));
         }
         Ok(())

@@ -1,5 +1,7 @@
 //! The MongoDB sink, against a real `mongod`.
 
+mod conflicts;
+mod documentdb;
 mod holders;
 mod records;
 mod servers;
@@ -33,11 +35,15 @@ crate::fence_contract!(super::Mongo::on(&super::SERVER));
 impl Mongo {
     fn on(server: &MongoDb) -> Mongo {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
-        Mongo { url: format!("{}/d{}?directConnection=true", server.url(), NUMBER.fetch_add(1, Ordering::Relaxed)) }
+        Mongo::named(server, &format!("d{}", NUMBER.fetch_add(1, Ordering::Relaxed)))
     }
 
     fn admin(server: &MongoDb) -> Mongo {
-        Mongo { url: format!("{}/admin?directConnection=true", server.url()) }
+        Mongo::named(server, "admin")
+    }
+
+    fn named(server: &MongoDb, database: &str) -> Mongo {
+        Mongo { url: format!("{}/{database}?directConnection=true", server.url()) }
     }
 
     /// What an operator says, and the answer.

@@ -92,6 +92,10 @@ pub struct MongoDbSink {
     /// `decimal` or `date`.
     #[serde(default, skip_serializing_if = "IndexMap::is_empty")]
     pub fields: IndexMap<String, Column>,
+    /// What to do with a document whose `_id` or unique key is already in the collection. Without it the document is
+    /// rejected.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub on_conflict: Option<OnConflict>,
 }
 
 /// What a field of MongoDB can be told to hold.

@@ -15,7 +15,7 @@ use crate::support::{
     sinks::{Database, at, claimed, first_claim, grant, open, rows, settled, sinks, spec, unreadable, write},
 };
 
-fn records(all: &[&str]) -> Batch {
+pub(super) fn records(all: &[&str]) -> Batch {
     Batch { rows: all.iter().map(|record| [Cell::Json(record)]).collect(), ..Batch::default() }
 }
 

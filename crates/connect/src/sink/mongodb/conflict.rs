@@ -1,0 +1,102 @@
+//! `on_conflict`: how to write a document whose key may already be in the collection.
+//!
+//! A duplicate key aborts the whole transaction, so the conflict has to be avoided rather than handled: a document with
+//! a key is written by an upsert. The statements of a transaction see each other's writes, which also covers duplicates
+//! within one batch.
+
+use mongodb::bson::{RawArrayBuf, RawBsonRef, RawDocument, RawDocumentBuf, rawdoc};
+use tenure_core::flow::spec::OnConflict;
+
+use super::{collections::UniqueKey, value::key};
+
+/// How one document is written.
+pub(super) enum DocumentWrite {
+    /// The document itself.
+    Insert(RawDocumentBuf),
+    /// A statement of an `update` command.
+    Upsert(RawDocumentBuf),
+    /// A document with a field name that an update would read as a path or an operator. It is inserted after a query
+    /// for the document that it conflicts with.
+    AfterQuery { filter: RawDocumentBuf, document: RawDocumentBuf, on_conflict: OnConflict },
+}
+
+impl DocumentWrite {
+    /// Its size in bytes.
+    pub(super) fn size(&self) -> usize {
+        match self {
+            DocumentWrite::Insert(it) | DocumentWrite::Upsert(it) | DocumentWrite::AfterQuery { document: it, .. } => {
+                it.as_bytes().len()
+            }
+        }
+    }
+}
+
+/// A flow's `on_conflict`, with the unique indexes of its collection.
+pub(super) struct ConflictRule<'k> {
+    pub(super) on_conflict: OnConflict,
+    /// True if the record is the document, false if the flow maps fields.
+    pub(super) is_whole_record: bool,
+    pub(super) keys: &'k [UniqueKey],
+}
+
+impl ConflictRule<'_> {
+    pub(super) fn write(&self, document: RawDocumentBuf) -> DocumentWrite {
+        let Some(filter) = self.filter(&document) else { return DocumentWrite::Insert(document) };
+        let is_special = |name: &str| name.is_empty() || name.starts_with('$') || name.contains('.');
+        if document.iter().flatten().any(|(name, _)| is_special(name.as_str())) {
+            return DocumentWrite::AfterQuery { filter, document, on_conflict: self.on_conflict };
+        }
+        let update = match self.on_conflict {
+            OnConflict::Skip => rawdoc! { "$setOnInsert": document },
+            OnConflict::Update if self.is_whole_record => document,
+            OnConflict::Update => set_fields(&document),
+        };
+        DocumentWrite::Upsert(rawdoc! { "q": filter, "u": update, "upsert": true })
+    }
+
+    /// The query for the stored documents that this one conflicts with; none if it has no key. `skip` considers every
+    /// key. `update` must mean a single document, so it uses the first key.
+    fn filter(&self, document: &RawDocument) -> Option<RawDocumentBuf> {
+        let id = document.get("_id").ok().flatten().filter(|id| !matches!(id, RawBsonRef::Array(_)));
+        let by_id = id.map(|id| rawdoc! { "_id": equal_to(id) });
+        let mut filters = by_id.into_iter().chain(self.keys.iter().filter_map(|paths| by_key(document, paths)));
+        let first = filters.next()?;
+        match filters.next().filter(|_| self.on_conflict == OnConflict::Skip) {
+            Some(second) => {
+                let all: RawArrayBuf = [first, second].into_iter().chain(filters).collect();
+                Some(rawdoc! { "$or": all })
+            }
+            None => Some(first),
+        }
+    }
+}
+
+/// None unless the document has a single value for each field of the key. A query for null would also match documents
+/// without the field, and an index compares an array element by element.
+fn by_key(document: &RawDocument, paths: &UniqueKey) -> Option<RawDocumentBuf> {
+    let mut filter = RawDocumentBuf::new();
+    for path in paths {
+        let value =
+            path.split('.').try_fold(RawBsonRef::Document(document), |it, name| it.as_document()?.get(name).ok()?);
+        let value = value.filter(|it| !matches!(it, RawBsonRef::Null | RawBsonRef::Array(_)))?;
+        filter.append(key(path).ok()?, equal_to(value));
+    }
+    Some(filter)
+}
+
+/// Without `$eq`, a value such as `{"$gt": 0}` would be read as an operator.
+fn equal_to(value: RawBsonRef<'_>) -> RawDocumentBuf {
+    rawdoc! { "$eq": value }
+}
+
+/// The update that sets these fields and keeps all others. `_id` cannot be changed.
+fn set_fields(document: &RawDocument) -> RawDocumentBuf {
+    let part = |is_id: bool| -> RawDocumentBuf {
+        document.iter().flatten().filter(|(name, _)| (name.as_str() == "_id") == is_id).collect()
+    };
+    match (part(true), part(false)) {
+        (id, fields) if id.is_empty() => rawdoc! { "$set": fields },
+        (id, fields) if fields.is_empty() => rawdoc! { "$setOnInsert": id },
+        (id, fields) => rawdoc! { "$setOnInsert": id, "$set": fields },
+    }
+}

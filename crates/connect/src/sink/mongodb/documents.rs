@@ -1,0 +1,114 @@
+//! Sends the documents of one collection in a transaction, in order and in as few commands as possible.
+
+use mongodb::{
+    ClientSession, Database,
+    bson::{Bson, RawArrayBuf, RawBson, RawDocumentBuf, rawdoc},
+    error::Error,
+};
+use tenure_core::flow::spec::OnConflict;
+
+use super::{collections::first_batch, conflict::DocumentWrite, error::statement_errors};
+
+/// A command may have 16 MiB. This leaves room for the array's keys and the command's other fields.
+const MAX_COMMAND_BYTES: usize = 15 * 1024 * 1024;
+/// The server accepts 100,000.
+const MAX_STATEMENTS: usize = 20_000;
+
+/// A command that failed.
+pub(super) struct FailedCommand {
+    /// The index of its first write.
+    pub(super) offset: usize,
+    pub(super) error: Error,
+}
+
+/// A collection, in the session's open transaction.
+pub(super) struct CollectionWriter<'w> {
+    pub(super) database: &'w Database,
+    pub(super) collection: &'w str,
+    pub(super) session: &'w mut ClientSession,
+}
+
+impl CollectionWriter<'_> {
+    pub(super) async fn write(&mut self, writes: &[&DocumentWrite]) -> Result<(), FailedCommand> {
+        let mut offset = 0;
+        while offset < writes.len() {
+            offset += self.write_some(&writes[offset..]).await.map_err(|error| FailedCommand { offset, error })?;
+        }
+        Ok(())
+    }
+
+    /// Sends the first write, and those after it that fit into the same command. Returns their number.
+    async fn write_some(&mut self, writes: &[&DocumentWrite]) -> Result<usize, Error> {
+        match writes[0] {
+            DocumentWrite::Insert(_) => {
+                let documents = leading_inserts(writes);
+                self.insert(&documents).await?;
+                Ok(documents.len())
+            }
+            DocumentWrite::Upsert(_) => {
+                let statements = leading_upserts(writes);
+                let updates: RawArrayBuf = statements.iter().copied().collect();
+                self.run(rawdoc! { "update": self.collection, "updates": updates }).await?;
+                Ok(statements.len())
+            }
+            DocumentWrite::AfterQuery { filter, document, on_conflict } => {
+                match (self.stored_id(filter).await?, on_conflict) {
+                    (None, _) => self.insert(&[document]).await?,
+                    (Some(_), OnConflict::Skip) => (),
+                    (Some(id), OnConflict::Update) => self.replace(id, document).await?,
+                }
+                Ok(1)
+            }
+        }
+    }
+
+    /// The driver divides the documents among commands.
+    async fn insert(&mut self, documents: &[&RawDocumentBuf]) -> Result<(), Error> {
+        let collection = self.database.collection::<RawDocumentBuf>(self.collection);
+        collection.insert_many(documents.to_vec()).session(&mut *self.session).await.map(drop)
+    }
+
+    /// Leaves no cursor open, because Amazon DocumentDB has none in transactions.
+    async fn stored_id(&mut self, filter: &RawDocumentBuf) -> Result<Option<Bson>, Error> {
+        let find = rawdoc! {
+            "find": self.collection, "filter": filter.clone(), "projection": { "_id": 1 }, "limit": 1, "singleBatch": true,
+        };
+        let found = self.database.run_raw_command(find).session(&mut *self.session).await?;
+        Ok(first_batch(&found).next().and_then(|stored| stored.get("_id")).cloned())
+    }
+
+    /// Deletes the stored document, and inserts the new one with the same `_id`.
+    async fn replace(&mut self, id: Bson, document: &RawDocumentBuf) -> Result<(), Error> {
+        let id = RawBson::try_from(id)?;
+        let delete = rawdoc! { "q": { "_id": { "$eq": id.clone() } }, "limit": 1 };
+        self.run(rawdoc! { "delete": self.collection, "deletes": [delete] }).await?;
+        let mut replacement = rawdoc! { "_id": id };
+        for (name, value) in document.iter().flatten().filter(|(name, _)| name.as_str() != "_id") {
+            replacement.append(name, value);
+        }
+        self.insert(&[&replacement]).await
+    }
+
+    async fn run(&mut self, command: RawDocumentBuf) -> Result<(), Error> {
+        let response = self.database.run_raw_command(command).session(&mut *self.session).await?;
+        statement_errors(&response).next().map_or(Ok(()), Err)
+    }
+}
+
+fn leading_inserts<'w>(writes: &[&'w DocumentWrite]) -> Vec<&'w RawDocumentBuf> {
+    let document = |write: &'w DocumentWrite| if let DocumentWrite::Insert(it) = write { Some(it) } else { None };
+    writes.iter().copied().map_while(document).collect()
+}
+
+/// As many as one command takes, and at least one.
+fn leading_upserts<'w>(writes: &[&'w DocumentWrite]) -> Vec<&'w RawDocumentBuf> {
+    let (mut statements, mut bytes) = (Vec::new(), 0);
+    for write in writes.iter().copied().take(MAX_STATEMENTS) {
+        bytes += write.size();
+        match write {
+            DocumentWrite::Upsert(it) if bytes <= MAX_COMMAND_BYTES || statements.is_empty() => statements.push(it),
+            _ => break,
+        }
+    }
+    statements
+}
