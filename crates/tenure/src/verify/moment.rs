@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use super::{
     fence::{self, Fence, Fences, Rank},
-    finding::Finding,
+    finding::{Finding, some_of},
     roster::{self, KnownCluster},
     rows::{CheckedRows, RejectedRecords, Tallies, Tally},
     target::{CheckedSink, CheckedTable},
@@ -26,6 +26,9 @@ pub struct SinkFacts {
     pub aside: BTreeMap<String, RejectedRecords>,
     /// The rows of each of the target's tables, in their order; none if there is no such table.
     pub tables: Vec<Option<Tallies>>,
+    /// None if everything was read in one snapshot. Otherwise the flows whose fence changed while the rows were read:
+    /// their rows may end at any position that the fence had in that time.
+    pub moved: Option<BTreeSet<String>>,
 }
 
 /// What is shown of a flow, or of rows that no flow is known to have written.
@@ -91,8 +94,34 @@ pub fn judge(target: &CheckedSink, facts: &SinkFacts, cluster: Option<&KnownClus
         findings.push(Finding::note("not_compared", fence::TABLE, what, "only documents tell where they are: give -f"));
     }
     findings.extend(cluster.iter().flat_map(|cluster| roster::beside_cluster(cluster, &documented, fences)));
+    if let Some(moved) = &facts.moved {
+        allow_for_writes(moved, &mut findings);
+    }
     findings.sort_by_key(|finding| finding.weight);
     Report { flows: lines.lines, findings }
+}
+
+/// Without a snapshot, removes what was found by comparing rows with a fence from another moment, and adds a note.
+fn allow_for_writes(moved: &BTreeSet<String>, findings: &mut Vec<Finding>) {
+    findings.retain(|finding| {
+        let is_about_the_end = matches!(finding.code, "past_the_fence" | "short_of_the_fence");
+        !(is_about_the_end && finding.flow.as_ref().is_some_and(|flow| moved.contains(flow)))
+    });
+    let (what, remedy) = if moved.is_empty() {
+        ("no fence changed during the check".to_owned(), "the result is the same as with a snapshot")
+    } else {
+        let flows = some_of(moved, "flow");
+        (
+            format!("the last row was not compared with the fence for flows that wrote during the check: {flows}"),
+            "suspend a flow to check its end, too",
+        )
+    };
+    findings.push(Finding::note(
+        "no_snapshot",
+        fence::TABLE,
+        format!("the server has no snapshot reads; {what}"),
+        remedy,
+    ));
 }
 
 /// The flows whose records kept aside have to be read for [`judge`], with the table of each.
@@ -215,6 +244,18 @@ mod tests {
         let expected = [("past_the_fence", Some("a".to_owned()), true)];
         assert_eq!(judged(&Claims::default(), damaged), expected);
         assert_eq!(judged(&Claims { table: Some("t1".into()), ..Claims::default() }, damaged), expected);
+    }
+
+    #[test]
+    fn without_a_snapshot_only_the_end_of_a_flow_that_wrote_is_excused() {
+        let found = |code, flow| Finding::violation(code, "t", "", "").of(flow);
+        let kept = [found("hole", "busy"), found("duplicate", "busy"), found("short_of_the_fence", "idle")];
+        let mut findings =
+            [&kept[..], &[found("short_of_the_fence", "busy"), found("past_the_fence", "busy")]].concat();
+        allow_for_writes(&["busy".to_owned()].into(), &mut findings);
+        let note = findings.pop().unwrap();
+        assert!(note.code == "no_snapshot" && !note.is_violation() && note.what.ends_with(": busy"), "{note}");
+        assert_eq!(findings, kept);
     }
 
     #[test]

@@ -1,4 +1,8 @@
 //! MongoDB: all facts come from one snapshot session, which locks nothing.
+//!
+//! Amazon DocumentDB has no snapshot sessions: each query sees its own moment. There the fences are read before and
+//! after the rows. A fence that is the same both times shows that its flow committed nothing in between. The queries
+//! use only operators that DocumentDB 5.0 has.
 
 use std::time::Duration;
 
@@ -9,7 +13,7 @@ use mongodb::{
     options::ReadConcern,
 };
 use tenure_connect::sink::mongodb::{MongoDbClient, REJECTED};
-use tenure_core::flow::spec::Secret;
+use tenure_core::flow::{reason::Code, spec::Secret};
 
 use super::{
     super::{
@@ -21,16 +25,21 @@ use super::{
     Trouble, questions,
 };
 
+/// Errors of a server that does have snapshot reads: `SnapshotTooOld` and `SnapshotUnavailable`.
+const SNAPSHOT_FAILED: [i32; 2] = [239, 246];
+
 /// A database, and how long a question to it may take.
 pub struct OpenMongoDb {
     client: MongoDbClient,
     limit: Duration,
 }
 
-/// The database at one moment.
-struct Snapshot<'d> {
+/// Reads the database in one session.
+struct SessionReader<'d> {
     of: &'d OpenMongoDb,
     session: ClientSession,
+    /// True if all reads see the same moment.
+    is_snapshot: bool,
 }
 
 impl OpenMongoDb {
@@ -48,37 +57,54 @@ impl OpenMongoDb {
     }
 
     pub(super) async fn fences(&self) -> Result<Option<Fences>, Trouble> {
-        Ok(self.snapshot().await?.beside_fences().await?.fences)
+        Ok(self.reader().await?.beside_fences().await?.fences)
     }
 
     pub(super) async fn moment(&self, target: &CheckedSink) -> Result<SinkFacts, Trouble> {
-        let mut snapshot = self.snapshot().await?;
-        let mut facts = snapshot.beside_fences().await?;
-        let is_cut = doc! { "$toInt": { "$gt": ["$length", { "$binarySize": "$raw" }] } };
-        let count = doc! { "$group": { "_id": "$flow", "count": { "$sum": 1 }, "cut": { "$sum": is_cut } } };
-        let counted = |it: Document| {
-            let aside = RejectedRecords { count: whole(&it, "count"), cut: whole(&it, "cut"), numbers: Vec::new() };
-            facts.aside.insert(text(&it, "_id").unwrap_or_default(), aside);
-        };
-        snapshot.each(REJECTED, vec![count], counted).await?;
+        let mut reader = self.reader().await?;
+        let mut facts = reader.beside_fences().await?;
+        let mut tables = Vec::new();
         for table in &target.tables {
-            facts.tables.push(snapshot.tallies(table).await?);
+            tables.push(reader.tallies(table).await?);
         }
-        for (table, flow) in wants_aside(target, &facts) {
-            let Some(sequence) = &table.sequence else { continue };
-            let of_flow = doc! { "$match": { "flow": &flow } };
-            let numbers = &mut facts.aside.entry(flow).or_default().numbers;
-            let read = |it| numbers.extend(text(&it, "raw").and_then(|raw| number_aside(raw.as_bytes(), sequence)));
-            snapshot.each(REJECTED, vec![of_flow], read).await?;
+        if !reader.is_snapshot {
+            let before = facts.fences.take().unwrap_or_default();
+            facts = reader.beside_fences().await?;
+            let moved = facts.fences.iter().flatten().filter(|(flow, fence)| before.get(*flow) != Some(*fence));
+            facts.moved = Some(moved.map(|(flow, _)| flow.clone()).collect());
         }
+        facts.tables = tables;
+        // These come last, so that they include every record that the rows and the fences have passed over.
+        reader.rejected(target, &mut facts).await?;
         Ok(facts)
     }
 
-    async fn snapshot(&self) -> Result<Snapshot<'_>, Trouble> {
-        Ok(Snapshot {
-            of: self,
-            session: self.answer(self.client.database.client().start_session().snapshot(true)).await?,
-        })
+    async fn reader(&self) -> Result<SessionReader<'_>, Trouble> {
+        let client = self.client.database.client();
+        let mut session = self.answer(client.start_session().snapshot(true)).await?;
+        let is_snapshot = self.answer(self.takes_snapshot(&mut session)).await?;
+        if !is_snapshot {
+            session = self.answer(client.start_session().causal_consistency(false)).await?;
+        }
+        Ok(SessionReader { of: self, session, is_snapshot })
+    }
+
+    /// Tries a snapshot read. A server without them rejects it, or returns no time for the snapshot. If the read is
+    /// rejected for another reason, such as a missing privilege, the next read reports that.
+    async fn takes_snapshot(&self, session: &mut ClientSession) -> Result<bool, Error> {
+        let fences = self.client.database.collection::<Document>(TABLE);
+        match fences.find_one(doc! {}).read_concern(ReadConcern::snapshot()).session(&mut *session).await {
+            Ok(_) => Ok(session.snapshot_time().is_some()),
+            Err(error) => match &*error.kind {
+                ErrorKind::Command(refused)
+                    if !SNAPSHOT_FAILED.contains(&refused.code)
+                        && self.client.blame(&error).code == Code::SinkRefuses =>
+                {
+                    Ok(false)
+                }
+                _ => Err(error),
+            },
+        }
     }
 
     /// A server that hangs keeps to no limit of its own.
@@ -91,7 +117,7 @@ impl OpenMongoDb {
     }
 }
 
-impl Snapshot<'_> {
+impl SessionReader<'_> {
     async fn each(
         &mut self,
         collection: &str,
@@ -99,7 +125,8 @@ impl Snapshot<'_> {
         mut take: impl FnMut(Document),
     ) -> Result<(), Trouble> {
         let collection = self.of.client.database.collection::<Document>(collection);
-        let asked = collection.aggregate(stages).read_concern(ReadConcern::snapshot()).allow_disk_use(true);
+        let level = if self.is_snapshot { ReadConcern::snapshot() } else { ReadConcern::majority() };
+        let asked = collection.aggregate(stages).read_concern(level).allow_disk_use(true);
         let mut found = self.of.answer(asked.max_time(self.of.limit).session(&mut self.session)).await?;
         while let Some(document) = self.of.answer(async { found.next(&mut self.session).await.transpose() }).await? {
             take(document);
@@ -110,9 +137,12 @@ impl Snapshot<'_> {
     /// The fences, and what is beside them.
     async fn beside_fences(&mut self) -> Result<SinkFacts, Trouble> {
         let (mut facts, mut fences) = (SinkFacts::default(), Fences::new());
+        let server = self.of.answer(self.of.client.database.run_command(doc! { "isMaster": 1 })).await?;
         let read = |it: Document| {
             let flow = text(&it, "_id").unwrap_or_default();
-            facts.idle.extend(number(&it, "idle").map(|millis| (flow.clone(), millis / 1000)));
+            if let (Ok(now), Ok(at)) = (server.get_datetime("localTime"), it.get_datetime("at")) {
+                facts.idle.insert(flow.clone(), now.saturating_duration_since(*at).as_secs() as i64);
+            }
             facts.about.extend(text(&it, "about").map(|about| (flow.clone(), about)));
             let [lineage, epoch, attempt, seq, nonce, origin] =
                 ["lineage", "epoch", "attempt", "seq", "nonce", "origin"].map(|name| whole(&it, name));
@@ -122,8 +152,34 @@ impl Snapshot<'_> {
                 Fence { flow, token: Rank(lineage, epoch, attempt), holder, seq, nonce, position, origin },
             );
         };
-        self.each(TABLE, vec![doc! { "$set": { "idle": { "$subtract": ["$$NOW", "$at"] } } }], read).await?;
+        self.each(TABLE, vec![doc! { "$match": {} }], read).await?;
         Ok(SinkFacts { fences: self.of.has(TABLE).await?.then_some(fences), ..facts })
+    }
+
+    /// Counts the rejected records of each flow, and reads those that may explain missing rows.
+    async fn rejected(&mut self, target: &CheckedSink, facts: &mut SinkFacts) -> Result<(), Trouble> {
+        let counted = |it: Document| {
+            let records = RejectedRecords { count: whole(&it, "count"), ..RejectedRecords::default() };
+            facts.aside.insert(text(&it, "_id").unwrap_or_default(), records);
+        };
+        self.each(REJECTED, vec![doc! { "$group": { "_id": "$flow", "count": { "$sum": 1 } } }], counted).await?;
+        for (table, flow) in wants_aside(target, facts) {
+            let Some(sequence) = &table.sequence else { continue };
+            let of_flow = doc! { "$match": { "flow": &flow } };
+            let records = facts.aside.entry(flow).or_default();
+            // Counted again, because without a snapshot there may be more by now.
+            (records.count, records.cut) = (0, 0);
+            let read = |it: Document| {
+                let raw =
+                    it.get_str("raw").map(str::as_bytes).or_else(|_| it.get_binary_generic("raw").map(Vec::as_slice));
+                let raw = raw.unwrap_or_default();
+                records.count += 1;
+                records.cut += i64::from(whole(&it, "length") > raw.len() as i64);
+                records.numbers.extend(number_aside(raw, sequence));
+            };
+            self.each(REJECTED, vec![of_flow], read).await?;
+        }
+        Ok(())
     }
 
     /// The server counts and sorts the numbers; those that follow each other are joined here.
@@ -132,10 +188,12 @@ impl Snapshot<'_> {
             return Ok(None);
         }
         let converted = |input: Bson, to: &str| bson!({ "$convert": { "input": input, "to": to, "onError": null } });
-        let field =
-            |name: Option<&String>| name.map_or(Bson::Null, |name| converted(format!("${name}").into(), "string"));
+        let field = |name: &String| converted(format!("${name}").into(), "string");
         let sequence = table.sequence.as_ref();
-        let key = doc! { "group": field(table.per.as_ref()), "number": converted(field(sequence.map(|it| &it.column)), "long") };
+        let key = doc! {
+            "group": table.per.as_ref().map(field),
+            "number": sequence.map(|it| converted(field(&it.column), "long")),
+        };
         let stages = vec![
             doc! { "$group": { "_id": key, "rows": { "$sum": 1 } } },
             doc! { "$project": { "_id": 0, "group": "$_id.group", "number": "$_id.number", "rows": 1 } },
