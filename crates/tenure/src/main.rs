@@ -4,5 +4,6 @@ use std::process::ExitCode;
 
 fn main() -> ExitCode {
     tenure::runtime::arenas::limit();
+    tenure::runtime::stderr::hide_driver_cancellations();
     tenure::cli::run()
 }

@@ -8,7 +8,7 @@ use std::{
     backtrace::{Backtrace, BacktraceStatus},
     fmt::{self, Display},
     io::{self, Write},
-    panic,
+    panic::{self, PanicHookInfo},
     sync::{
         LazyLock,
         atomic::{AtomicBool, Ordering},
@@ -104,6 +104,32 @@ pub fn take_panics() {
         // The process may be about to end for it.
         settle(LAST_WORDS);
     }));
+    hide_driver_cancellations();
+}
+
+/// Keeps the MongoDB driver's harmless panics at shutdown from the current panic hook, and passes on all others.
+///
+/// The driver assumes that the tasks of its connection pool never end. When the runtime shuts down and cancels them, a
+/// task that is asking for a connection panics just before it would have been cancelled, too.
+pub fn hide_driver_cancellations() {
+    let report = panic::take_hook();
+    panic::set_hook(Box::new(move |panic| {
+        if !is_driver_cancellation(panic) {
+            report(panic);
+        }
+    }));
+}
+
+fn is_driver_cancellation(panic: &PanicHookInfo<'_>) -> bool {
+    /// The driver's source file, and the error that it unwraps there.
+    const KNOWN: [(&str, &str); 3] = [
+        ("src/runtime/join_handle.rs", "JoinError::Cancelled"),
+        ("src/cmap/connection_requester.rs", "SendError"),
+        ("src/cmap/connection_requester.rs", "RecvError"),
+    ];
+    let file = panic.location().map_or("", |location| location.file());
+    let message = panic.payload().downcast_ref::<String>().map_or("", String::as_str);
+    file.contains("mongodb") && KNOWN.iter().any(|(source, error)| file.ends_with(source) && message.contains(error))
 }
 
 /// Lines of the log.

@@ -1,12 +1,21 @@
 //! Feeds into a real MongoDB, as a person runs and checks them.
 
+use std::thread;
+
+use futures_util::FutureExt as _;
 use mongodb::{
     Client,
     bson::{Document, doc},
 };
 use serde_json::{Value, json};
+use tenure::runtime::stderr;
 use tenure_fleet::feeds::FeedPlan;
-use tenure_testbed::mongodb::MongoDb;
+use tenure_testbed::{mongodb::MongoDb, this_binary};
+use tokio::{
+    net::TcpListener,
+    runtime::{self, Runtime},
+    task::JoinHandle,
+};
 
 use crate::support::{
     cluster::{Bed, PATIENCE, figure, until},
@@ -62,4 +71,55 @@ async fn a_standalone_server_is_refused_with_the_remedy() {
     until("it is refused", PATIENCE, async || api.flow(&id).await.is_ok_and(is_refused)).await;
     says(bed, &format!("flow why {id}"), 0, "--replSet");
     assert_eq!(bed.server.read_now(), 0);
+}
+
+/// Shuts down the driver's runtime while commands on other runtimes are at each step of getting a connection.
+fn cause_the_drivers_panics() {
+    // Its tasks only run during `block_on`.
+    let driver = runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let server = driver.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
+    // The driver does not monitor a load balancer, so the first connection is a command's.
+    let url = format!("mongodb://{}/?loadBalanced=true&connectTimeoutMS=600000", server.local_addr().unwrap());
+    let database = driver.block_on(async { Client::with_uri_str(url).await }).unwrap().database("d");
+    let ping = || {
+        let database = database.clone();
+        async move { database.run_command(doc! { "ping": 1 }).await.is_ok() }.boxed()
+    };
+    let other = Runtime::new().unwrap();
+    let connecting = other.spawn(ping());
+    let _silent = driver.block_on(server.accept()).unwrap();
+    let mut queued = ping();
+    assert!(other.block_on(async { (&mut queued).now_or_never() }).is_none());
+    drop(driver);
+    let panics = |command: JoinHandle<bool>| {
+        other.block_on(command).expect_err("the driver no longer panics; update `hide_driver_cancellations`");
+    };
+    panics(connecting);
+    // A new command finds the server only while the queued one still refers to it.
+    panics(other.spawn(ping()));
+    panics(other.spawn(queued));
+}
+
+#[test]
+fn only_the_drivers_panics_at_shutdown_are_hidden() {
+    const HOOK: &str = "TENURE_TEST_PANIC_HOOK";
+    if let Ok(hook) = std::env::var(HOOK) {
+        match hook.as_str() {
+            "command" => stderr::hide_driver_cancellations(),
+            "node" => stderr::take_panics(),
+            _ => (),
+        }
+        cause_the_drivers_panics();
+        thread::spawn(|| panic!("another JoinError::Cancelled, SendError or RecvError")).join().unwrap_err();
+        return stderr::settle(PATIENCE);
+    }
+    for hook in ["default", "command", "node"] {
+        let mut child = this_binary::test(module_path!(), "only_the_drivers_panics_at_shutdown_are_hidden");
+        let output = child.env(HOOK, hook).env("RUST_BACKTRACE", "0").output().unwrap();
+        let printed = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success() && printed.contains("another JoinError"), "{hook}: {printed}");
+        for error in ["value: JoinError::Cancelled", "value: SendError", "value: RecvError"] {
+            assert_eq!(printed.contains(error), hook == "default", "{hook}, {error}: {printed}");
+        }
+    }
 }
