@@ -98,6 +98,21 @@ impl Keyring {
         }
     }
 
+    /// A signature of these bytes that only a holder of the current key can make.
+    pub fn sign(&self, bytes: &[u8]) -> String {
+        BASE64.encode(hmac::sign(&self.signing_key(), bytes))
+    }
+
+    /// True if [`Keyring::sign`] made that signature of these bytes.
+    pub fn has_signed(&self, bytes: &[u8], signature: &str) -> bool {
+        BASE64.decode(signature).is_ok_and(|tag| hmac::verify(&self.signing_key(), bytes, &tag).is_ok())
+    }
+
+    fn signing_key(&self) -> hmac::Key {
+        let derived = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.sealing().1), b"signatures");
+        hmac::Key::new(hmac::HMAC_SHA256, derived.as_ref())
+    }
+
     fn sealing(&self) -> &(String, KeyBytes) {
         self.keys.last().expect("a keyring is made with a key")
     }

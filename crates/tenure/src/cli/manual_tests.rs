@@ -17,6 +17,7 @@ const PAGES: &[&str] = &[
     "README.md",
     "docs/operating.md",
     "docs/flows.md",
+    "docs/backup.md",
     "docs/catalog.md",
     "docs/dataspace.md",
     "docs/directors.md",

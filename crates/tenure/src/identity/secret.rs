@@ -39,6 +39,11 @@ impl Secrets {
         self.0.iter().map(String::as_bytes)
     }
 
+    /// For each of them, the key that wraps the keys of sealed secrets.
+    pub fn sealing_keys(&self) -> Vec<[u8; 32]> {
+        self.iter().filter_map(|secret| super::authority::derive(secret, "sealing").ok()).collect()
+    }
+
     /// Each of them alone.
     pub fn each(&self) -> impl Iterator<Item = Secrets> {
         self.0.iter().map(|one| Secrets(vec![one.clone()]))

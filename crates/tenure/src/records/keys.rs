@@ -1,6 +1,9 @@
 //! Where each kind of record lives.
 
-use tenure_core::id::{CatalogName, FlowId, NodeName};
+use tenure_core::{
+    id::{CatalogName, FlowId, NodeName},
+    record::ClusterRecord,
+};
 use tenure_store::Key;
 
 /// All flows.
@@ -23,6 +26,10 @@ pub const CATALOGS: &str = "catalog/";
 pub const SYNCS: &str = "sync/";
 /// The keys of sealed secrets.
 pub const SEALING: &str = "sealing";
+/// All checkpoints.
+pub const CHECKPOINTS: &str = "checkpoint/";
+/// The markers of all losses of the store's database.
+pub const LOSSES: &str = "loss/";
 
 /// The key of a flow's record.
 pub fn flow(id: &FlowId) -> Key {
@@ -71,7 +78,12 @@ pub fn sync(name: &CatalogName) -> Key {
 
 /// The key of a flow's checkpoint. It is no prefix of another flow's.
 pub fn checkpoint(id: &FlowId) -> Key {
-    format!("checkpoint/{id}/").into()
+    format!("{CHECKPOINTS}{id}/").into()
+}
+
+/// The key of a loss's marker, given the cluster record from before that loss. Every recovery raises the lineage.
+pub fn loss(before: &ClusterRecord) -> Key {
+    format!("{LOSSES}{}/{}", before.id, before.lineage).into()
 }
 
 /// What a key names.

@@ -11,16 +11,20 @@
 //! | `inbox/NAME/ID` | [`InboxOrder`](tenure_core::record::InboxOrder) | in the same commit as the assignment |
 //! | `verdict/ID` | [`StopRecord`](tenure_core::record::StopRecord) | the holder, or the coordinator where nobody holds |
 //! | `checkpoint/ID/` | [`Checkpoint`](tenure_core::checkpoint::Checkpoint) | the holder of a flow with an `http` sink |
-//! | `cluster` | [`ClusterRecord`](tenure_core::record::ClusterRecord) | once, at bootstrap; the server that has its lineage raised |
+//! | `cluster` | [`ClusterRecord`](tenure_core::record::ClusterRecord) | once, at bootstrap; the server that raises its lineage, or records or clears a loss |
+//! | `loss/CLUSTER/LINEAGE` | a marker (see [`losses`]) | the servers that notice a loss in the store's database |
 //! | `catalog/NAME` | [`Catalog`](tenure_core::catalog::Catalog) | people |
 //! | `sync/NAME` | [`CatalogSync`](tenure_core::catalog::CatalogSync) | its reader; people who approve, or ask for a read |
 //! | `sealing` | [`SealingRecord`](tenure_core::record::SealingRecord) | the server that seals first; servers whose secret changes |
 
 mod bytes;
 pub mod catalogs;
+pub mod export;
 pub mod keys;
 pub mod handover;
+pub mod import;
 pub mod lineage;
+pub mod losses;
 pub mod plans;
 pub mod requests;
 #[cfg(test)]

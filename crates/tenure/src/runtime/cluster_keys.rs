@@ -66,6 +66,11 @@ impl ClusterKeys {
         Ok(self.stored().await?.unwrap_or_else(Keyring::random))
     }
 
+    /// Opens the keys of an export, or of an earlier state of the store, with this node's secrets.
+    pub(super) fn open_foreign(&self, record: &SealingRecord) -> Option<Keyring> {
+        (self.wrapping)().open(record)
+    }
+
     /// Adds a key that seals from now on, and drops what only former secrets open. With `force`, keys that cannot be
     /// opened are given up.
     pub(super) async fn renew(&self, force: bool) -> Result<Keyring, Refusal> {

@@ -241,7 +241,7 @@ async fn flows_go_on_while_the_database_is_away_and_the_status_says_that_it_is()
     sleep(AWAY / 2).await;
     for node in &nodes {
         let status = tenure(&["cluster", "status", "--server", &format!("http://{}", bed.fleet.api(*node).address())]);
-        assert!(status.contains("the database of the store does not answer"), "{status}");
+        assert!(status.contains("the store's database is unavailable"), "{status}");
     }
     sleep(AWAY.saturating_sub(since.elapsed())).await;
     store.start_again();
@@ -295,14 +295,17 @@ async fn a_database_that_was_emptied_is_a_cluster_again_and_its_sinks_know_the_r
     store.sql(&url, "TRUNCATE tenure_journal");
     for node in &nodes {
         let api = bed.fleet.api(*node).clone();
-        until("the flows are forgotten", PATIENCE, || async { api.flows().await.is_ok_and(|flows| flows.is_empty()) })
-            .await;
+        until("the flows are written back", PATIENCE, || is_written_back(&api)).await;
     }
     figure(format!("{:.1?} after its database was emptied the cluster serves again", since.elapsed()));
     // Whether a flow runs is news, which its node has to get to the servers.
-    bed.run_feeds(0..FEEDS).await;
+    bed.even().await;
     let all = bed.all_feeds();
     bed.close(&all).await;
+}
+
+async fn is_written_back(api: &tenure_fleet::client::Api) -> bool {
+    api.call(Method::GET, "/v1/cluster", None).await.is_ok_and(|cluster| cluster.contains("written back"))
 }
 
 /// A backup of another cluster was restored into the database, for instance.
@@ -324,8 +327,9 @@ async fn servers_whose_database_is_another_clusters_hear_each_other_there() {
     let before = told(&bed, nodes[0]).await["lineage"].as_u64();
     store.sql(&url, &format!("TRUNCATE tenure_journal; INSERT INTO tenure_journal VALUES (0, 0, {tag}, '{body}')"));
     goes_on(&bed, nodes[0], before).await;
+    until("the flows are written back", PATIENCE, || is_written_back(bed.fleet.api(nodes[0]))).await;
     // Whether a flow runs is news, which its node has to get to the servers.
-    bed.run_feeds(0..FEEDS).await;
+    bed.even().await;
     let all = bed.all_feeds();
     bed.close(&all).await;
 }

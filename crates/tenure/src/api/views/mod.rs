@@ -1,6 +1,7 @@
 //! The words of the API. They are its own: what the machines call things may change, these not.
 //! The command line reads the same types.
 
+mod backup;
 mod catalog;
 mod cluster;
 mod comparison;
@@ -10,6 +11,7 @@ mod flow;
 mod node;
 mod outcome;
 
+pub use backup::*;
 pub use catalog::*;
 pub use cluster::*;
 pub use comparison::*;

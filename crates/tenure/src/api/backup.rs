@@ -1,0 +1,76 @@
+//! Export and import of a cluster's flows and catalogs, and the acknowledgement of a loss.
+
+use axum::{
+    Json,
+    body::Body,
+    extract::State,
+    http::{StatusCode, header},
+    response::{IntoResponse, Response},
+};
+use futures_util::future::BoxFuture;
+use serde::Deserialize;
+
+use super::{
+    Shared,
+    backend::Refusal,
+    problem::{Problem, ProblemView},
+    request,
+    views::{AcknowledgedView, ExportHeader, ExportView, ImportRequest, ImportView},
+};
+
+/// What the API needs of a server for backups.
+pub trait BackupBackend: Send + Sync {
+    /// Reads all flows and catalogs at one revision.
+    fn export(&self) -> BoxFuture<'_, Result<ExportView, Refusal>>;
+
+    /// Creates the records that do not exist yet. It can be repeated after any error.
+    fn import(&self, request: ImportRequest) -> BoxFuture<'_, Result<ImportView, Refusal>>;
+
+    /// Clears the record of a loss. Returns false if there was none.
+    fn acknowledge_loss(&self) -> BoxFuture<'_, Result<bool, Refusal>>;
+}
+
+/// Exports all flows and catalogs at one revision, with their secrets sealed. It changes nothing, but is a POST so that
+/// read-only tokens cannot use it.
+#[utoipa::path(post, path = "/v1/cluster/export", tag = "cluster", operation_id = "export_cluster",
+    responses((status = 200, body = ExportView), (status = 409, body = ProblemView), (status = 503, body = ProblemView)))]
+pub(super) async fn export(State(app): State<Shared>) -> Result<Response, Problem> {
+    let export = app.backend.backups()?.export().await?;
+    let response =
+        tokio::task::spawn_blocking(move || ([(header::CACHE_CONTROL, "no-store")], Json(export)).into_response());
+    response.await.map_err(|error| Problem::unavailable(format!("cannot encode the export: {error}")))
+}
+
+/// Imports an export. One above the body limit is sent in parts: first the catalogs, then the flows, and last the syncs.
+/// Existing records are never replaced.
+#[utoipa::path(post, path = "/v1/cluster/import", tag = "cluster", operation_id = "import_cluster", request_body = ImportRequest,
+    responses((status = 200, body = ImportView), (status = 409, body = ProblemView), (status = 422, body = ProblemView),
+        (status = 503, body = ProblemView)))]
+pub(super) async fn import(State(app): State<Shared>, body: Body) -> Result<Json<ImportView>, Problem> {
+    #[derive(Deserialize)]
+    struct Versioned {
+        export: ExportHeader,
+    }
+    let bytes = request::body(body).await?;
+    let invalid = |why: String| {
+        Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "bad_export", format!("cannot read the export: {why}"))
+    };
+    let Versioned { export } = serde_json::from_slice(&bytes).map_err(|error| invalid(error.to_string()))?;
+    export.check().map_err(invalid)?;
+    let request: ImportRequest = serde_json::from_slice(&bytes).map_err(|error| invalid(error.to_string()))?;
+    let may_write = !request.check_only;
+    let problem = |refusal: Refusal| match refusal {
+        Refusal::Unavailable(_) | Refusal::Unknown(_) | Refusal::Raced if may_write => {
+            Problem::from(refusal).changed("some records may have been imported; it is safe to repeat the import")
+        }
+        _ => refusal.into(),
+    };
+    Ok(Json(app.backend.backups()?.import(request).await.map_err(problem)?))
+}
+
+/// Clears the complaint that the store has lost flows or catalogs.
+#[utoipa::path(delete, path = "/v1/cluster/loss", tag = "cluster", operation_id = "acknowledge_loss",
+    responses((status = 200, body = AcknowledgedView), (status = 503, body = ProblemView)))]
+pub(super) async fn acknowledge(State(app): State<Shared>) -> Result<Json<AcknowledgedView>, Problem> {
+    Ok(Json(AcknowledgedView { acknowledged: app.backend.backups()?.acknowledge_loss().await? }))
+}

@@ -1,0 +1,137 @@
+//! A store's flows and catalogs in a form that another store can take.
+//!
+//! Revisions and node names mean nothing in another store, so the *portable* form of a record has none.
+
+use std::collections::BTreeMap;
+
+use serde::{Serialize, de::DeserializeOwned};
+use serde_json::value::{RawValue, to_raw_value};
+use tenure_connect::keyring::Keyring;
+use tenure_core::{
+    catalog::{Catalog, CatalogSync},
+    checkpoint::Checkpoint,
+    flow::spec::{HasSecrets, Secret},
+    id::Revision,
+    record::{ClusterRecord, Flow, SealingRecord},
+};
+use tenure_store::{Entry, Key, Snapshot};
+
+use super::{KeyKind, Undecodable, core_revision, decode, keys};
+use crate::api::views::{EXPORT_FORMAT, EXPORT_VERSION, ExportView, ExportedKeys, ExportedRecord};
+
+/// The prefixes of everything that an export contains.
+pub fn prefixes() -> Vec<Key> {
+    [keys::CLUSTER, keys::SEALING, keys::CATALOGS, keys::SYNCS, keys::FLOWS, keys::CHECKPOINTS].map(Into::into).into()
+}
+
+/// The entry with exactly that key.
+pub fn entry<'s>(snapshot: &'s Snapshot, key: &str) -> Option<&'s Entry> {
+    snapshot.entries.binary_search_by(|entry| (*entry.key).cmp(key)).ok().map(|index| &snapshot.entries[index])
+}
+
+/// The record with exactly that key.
+pub fn record<T: DeserializeOwned>(snapshot: &Snapshot, key: &str) -> Result<Option<T>, Undecodable> {
+    entry(snapshot, key).map(decoded).transpose()
+}
+
+/// The record of an entry. An error names the key.
+pub(super) fn decoded<T: DeserializeOwned>(entry: &Entry) -> Result<T, Undecodable> {
+    decode(&entry.value).map_err(|error| Undecodable { why: format!("cannot read the record {}: {error}", entry.key) })
+}
+
+/// Exports a snapshot of [`prefixes`]. `keyring` signs the records that have sealed secrets.
+///
+/// # Errors
+/// A record cannot be read, or the cluster has not been bootstrapped.
+pub fn export(snapshot: &Snapshot, keyring: Option<&Keyring>) -> Result<ExportView, Undecodable> {
+    let cluster: ClusterRecord = record(snapshot, keys::CLUSTER)?
+        .ok_or_else(|| Undecodable { why: "the cluster has not been bootstrapped yet".to_owned() })?;
+    let (mut catalogs, mut flows, mut syncs) = (Vec::new(), Vec::new(), Vec::new());
+    for entry in &snapshot.entries {
+        match keys::parse(&entry.key) {
+            Some(KeyKind::Catalog(name)) => {
+                let catalog: Catalog = decoded(entry)?;
+                let signer = keyring.filter(|_| catalog.document.has_secret(Secret::is_sealed));
+                catalogs.push(exported(name.as_str(), &catalog, signer));
+                // It is missing during an unfinished import. Without one the catalog would never be read.
+                let sync = record(snapshot, &keys::sync(&name))?.unwrap_or_default();
+                syncs.push(exported(name.as_str(), &portable_sync(sync), None));
+            }
+            Some(KeyKind::Flow(id)) => {
+                let flow = stored_flow(snapshot, entry)?;
+                let signer = keyring.filter(|_| flow.has_secret(Secret::is_sealed));
+                let checkpoint = record::<Checkpoint>(snapshot, &keys::checkpoint(&id))?.as_ref().map(raw);
+                flows.push(ExportedRecord { checkpoint, ..exported(id.as_str(), &flow, signer) });
+            }
+            _ => (),
+        }
+    }
+    let sealing = record(snapshot, keys::SEALING)?;
+    Ok(ExportView {
+        format: EXPORT_FORMAT.to_owned(),
+        version: EXPORT_VERSION,
+        release: env!("CARGO_PKG_VERSION").to_owned(),
+        cluster_id: cluster.id,
+        lineage: cluster.lineage,
+        revision: snapshot.at.0,
+        sealing: sealing.map(|SealingRecord { wrapped, clear }| ExportedKeys { wrapped, clear }),
+        catalogs,
+        flows,
+        syncs,
+    })
+}
+
+fn exported(name: &str, record: &impl Serialize, signer: Option<&Keyring>) -> ExportedRecord {
+    let record = raw(record);
+    let signature = signer.and_then(|keyring| Some(keyring.sign(&signed_bytes(&record)?)));
+    ExportedRecord { name: name.to_owned(), record, checkpoint: None, signature }
+}
+
+fn raw<T: Serialize>(record: &T) -> Box<RawValue> {
+    to_raw_value(record).expect("records are plain data with text keys")
+}
+
+/// The bytes that a signature covers. They do not change if the file is reformatted.
+pub(super) fn signed_bytes(record: &RawValue) -> Option<Vec<u8>> {
+    let members: BTreeMap<String, serde_json::Value> = serde_json::from_str(record.get()).ok()?;
+    serde_json::to_vec(&members).ok()
+}
+
+/// The portable form of a stored flow. It has an owner only if the snapshot has the very catalog that created it.
+pub(super) fn stored_flow(snapshot: &Snapshot, stored: &Entry) -> Result<Flow, Undecodable> {
+    let mut flow: Flow = decoded(stored)?;
+    flow.owner = flow.owner.filter(|owner| {
+        entry(snapshot, &keys::catalog(&owner.catalog)).is_some_and(|it| core_revision(it.created) == owner.created)
+    });
+    Ok(portable_flow(flow))
+}
+
+pub(super) fn portable_flow(mut flow: Flow) -> Flow {
+    flow.owner.iter_mut().for_each(|owner| owner.created = Revision(0));
+    flow.transfer.iter_mut().for_each(|transfer| transfer.since = Revision(0));
+    Flow { requested_node: None, former_documents: Vec::new(), ..flow }
+}
+
+pub(super) fn portable_sync(mut sync: CatalogSync) -> CatalogSync {
+    sync.wave.iter_mut().chain(&mut sync.parked).for_each(|wave| wave.since = Revision(0));
+    sync
+}
+
+/// The first difference between two portable flows. Restarts and `--force` do not count, and neither do the messages
+/// that a transfer has exchanged.
+pub(super) fn flow_difference(a: &Flow, b: &Flow) -> Option<&'static str> {
+    let transfer = |flow: &Flow| flow.transfer.as_ref().map(|it| (it.id.clone(), it.digest.clone()));
+    let differences = [
+        (a.document != b.document, "document"),
+        ((a.desired, a.completed, a.forget) != (b.desired, b.completed, b.forget), "desired state"),
+        (a.owner != b.owner, "catalog"),
+        (transfer(a) != transfer(b), "transfer"),
+        (a.origin != b.origin, "last restart from the start"),
+    ];
+    differences.into_iter().find_map(|(differs, what)| differs.then_some(what))
+}
+
+/// The first difference between two catalogs.
+pub(super) fn catalog_difference(a: &Catalog, b: &Catalog) -> Option<&'static str> {
+    if a.document != b.document { Some("document") } else { (a.forget != b.forget).then_some("desired state") }
+}

@@ -1,0 +1,224 @@
+//! The commits that create the records of an export.
+//!
+//! Catalogs are written first, but without their sync records. The reconciler skips such a catalog, so it cannot create
+//! a suspended row's flow as a running one before the import reaches that flow.
+
+use std::collections::BTreeMap;
+
+use serde::de::DeserializeOwned;
+use serde_json::value::RawValue;
+use tenure_connect::keyring::Keyring;
+use tenure_core::{
+    catalog::{Catalog, CatalogSync, Owner},
+    checkpoint::Checkpoint,
+    flow::spec::{HasSecrets, Sealed, Secret},
+    id::{CatalogName, FlowId},
+    record::Flow,
+};
+use tenure_store::{Guard, Key, Snapshot, Txn};
+
+use super::{
+    Undecodable, core_revision, encode,
+    export::{self, entry},
+    handover, join, keys, requests,
+};
+use crate::api::views::{ExportView, ExportedRecord};
+
+/// Replaces a secret that the export's keys do not open. No key opens this one either.
+const LOST_SECRET: &str = "lost";
+
+/// The decoded records of an export, in their portable form.
+pub struct ImportRecords {
+    /// The catalogs.
+    pub catalogs: BTreeMap<CatalogName, Catalog>,
+    /// The flows.
+    pub flows: BTreeMap<FlowId, Flow>,
+    checkpoints: BTreeMap<FlowId, Checkpoint>,
+    syncs: BTreeMap<CatalogName, CatalogSync>,
+}
+
+/// The kinds of records, in the order in which they are written.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ImportStage {
+    /// Catalogs, without their sync records.
+    Catalogs,
+    /// Flows, each with its checkpoint.
+    Flows,
+    /// Sync records.
+    Syncs,
+}
+
+/// What importing one record does.
+pub enum ImportAction {
+    /// The record does not exist, and this commit creates it.
+    Create(Txn),
+    /// There is nothing to write.
+    Keep,
+    /// The record exists, and this part of it differs.
+    Conflict(&'static str),
+}
+
+impl ImportRecords {
+    /// Decodes the records.
+    ///
+    /// # Errors
+    /// A record cannot be read, or occurs twice.
+    pub fn decode(export: &ExportView) -> Result<ImportRecords, String> {
+        let (mut catalogs, mut flows, mut checkpoints, mut syncs) = Default::default();
+        for it in &export.catalogs {
+            let catalog: Catalog = parse(export, "the catalog", it, &it.record)?;
+            insert(&mut catalogs, catalog.document.catalog.clone(), catalog)?;
+        }
+        for it in &export.flows {
+            let flow = export::portable_flow(parse(export, "the flow", it, &it.record)?);
+            let id = flow.document.id.clone();
+            insert(&mut flows, id.clone(), flow)?;
+            if let Some(checkpoint) = &it.checkpoint {
+                insert(&mut checkpoints, id, parse(export, "the checkpoint of", it, checkpoint)?)?;
+            }
+        }
+        for it in &export.syncs {
+            let name = CatalogName::new(&it.name).map_err(|error| error.to_string())?;
+            insert(&mut syncs, name, export::portable_sync(parse(export, "the sync record of", it, &it.record)?))?;
+        }
+        Ok(ImportRecords { catalogs, flows, checkpoints, syncs })
+    }
+
+    /// True if a document has such a secret.
+    pub fn has_secret(&self, is_such: impl Fn(&Secret) -> bool) -> bool {
+        self.catalogs.values().any(|it| it.document.has_secret(&is_such))
+            || self.flows.values().any(|it| it.has_secret(&is_such))
+    }
+
+    /// Opens the secrets with the export's keys. A secret that these do not open is discarded: otherwise the target's own
+    /// keys might open it later, for a document that was never checked against a signature.
+    pub fn open(&mut self, keyring: Option<&Keyring>) {
+        fn open(document: &mut impl HasSecrets, keyring: Option<&Keyring>) {
+            keyring.iter().for_each(|keyring| keyring.open(document));
+            document.change_secrets(&mut |secret| {
+                if secret.is_sealed() {
+                    *secret = Secret::Sealed(Sealed(LOST_SECRET.to_owned()));
+                }
+            });
+        }
+        self.catalogs.values_mut().for_each(|it| open(&mut it.document, keyring));
+        self.flows.values_mut().for_each(|it| open(it, keyring));
+    }
+
+    /// Seals the secrets with the target's keys.
+    pub fn seal(&mut self, keyring: &Keyring) {
+        self.catalogs.values_mut().for_each(|it| keyring.seal(&mut it.document));
+        self.flows.values_mut().for_each(|it| keyring.seal(it));
+    }
+
+    /// The prefixes to read before planning a stage; none if the stage has no records.
+    pub fn prefixes(&self, stage: ImportStage) -> Option<Vec<Key>> {
+        let mut prefixes: Vec<Key> = match stage {
+            ImportStage::Catalogs => self.catalogs.keys().map(keys::catalog).collect(),
+            ImportStage::Flows => self.flows.keys().flat_map(|id| [keys::flow(id), keys::checkpoint(id)]).collect(),
+            ImportStage::Syncs => self.syncs.keys().map(keys::sync).collect(),
+        };
+        (!prefixes.is_empty()).then(|| {
+            prefixes.push(keys::CATALOGS.into());
+            prefixes
+        })
+    }
+
+    /// The action for each record of a stage, by name, given a snapshot of [`ImportRecords::prefixes`].
+    ///
+    /// # Errors
+    /// A record in the store cannot be read.
+    pub fn plan(&self, stage: ImportStage, target: &Snapshot) -> Result<Vec<(&str, ImportAction)>, Undecodable> {
+        match stage {
+            ImportStage::Catalogs => {
+                self.catalogs.iter().map(|(name, it)| Ok((name.as_str(), plan_catalog(target, name, it)?))).collect()
+            }
+            ImportStage::Flows => {
+                let plan = |id, flow| plan_flow(target, id, flow, self.checkpoints.get(id));
+                self.flows.iter().map(|(id, flow)| Ok((id.as_str(), plan(id, flow)?))).collect()
+            }
+            ImportStage::Syncs => {
+                Ok(self.syncs.iter().map(|(name, it)| (name.as_str(), plan_sync(target, name, it))).collect())
+            }
+        }
+    }
+}
+
+/// The name of the first record with sealed secrets that the keyring has not signed as it is now.
+pub fn first_unsigned<'e>(export: &'e ExportView, keyring: &Keyring) -> Option<&'e str> {
+    let is_signed = |it: &ExportedRecord| {
+        let signed = export::signed_bytes(&it.record).zip(it.signature.as_deref());
+        signed.is_some_and(|(bytes, signature)| keyring.has_signed(&bytes, signature))
+    };
+    let catalogs = export.catalogs.iter().filter(|it| !is_signed(it)).filter(|it| {
+        serde_json::from_str::<Catalog>(it.record.get()).is_ok_and(|it| it.document.has_secret(Secret::is_sealed))
+    });
+    let flows = export.flows.iter().filter(|it| !is_signed(it));
+    let flows = flows
+        .filter(|it| serde_json::from_str::<Flow>(it.record.get()).is_ok_and(|it| it.has_secret(Secret::is_sealed)));
+    catalogs.chain(flows).next().map(|it| it.name.as_str())
+}
+
+fn parse<T: DeserializeOwned>(
+    export: &ExportView,
+    what: &str,
+    of: &ExportedRecord,
+    json: &RawValue,
+) -> Result<T, String> {
+    serde_json::from_str(json.get()).map_err(|error| {
+        let (name, theirs, ours) = (&of.name, &export.release, env!("CARGO_PKG_VERSION"));
+        format!("cannot read {what} {name}: {error}; release {theirs} exported it, and this server runs release {ours}")
+    })
+}
+
+fn insert<K: Ord + std::fmt::Display, V>(records: &mut BTreeMap<K, V>, name: K, record: V) -> Result<(), String> {
+    if records.contains_key(&name) {
+        return Err(format!("{name} occurs twice in the export"));
+    }
+    records.insert(name, record);
+    Ok(())
+}
+
+fn plan_catalog(target: &Snapshot, name: &CatalogName, catalog: &Catalog) -> Result<ImportAction, Undecodable> {
+    let key = keys::catalog(name);
+    Ok(match export::record(target, &key)? {
+        Some(existing) => {
+            export::catalog_difference(&existing, catalog).map_or(ImportAction::Keep, ImportAction::Conflict)
+        }
+        None => ImportAction::Create(Txn::new().guard(Guard::Absent(key.clone())).put(key, encode(catalog))),
+    })
+}
+
+fn plan_flow(
+    target: &Snapshot,
+    id: &FlowId,
+    flow: &Flow,
+    checkpoint: Option<&Checkpoint>,
+) -> Result<ImportAction, Undecodable> {
+    if let Some(existing) = entry(target, &keys::flow(id)) {
+        let difference = export::flow_difference(&export::stored_flow(target, existing)?, flow);
+        return Ok(difference.map_or(ImportAction::Keep, ImportAction::Conflict));
+    }
+    let owner = flow.owner.as_ref().and_then(|owner| {
+        let catalog = entry(target, &keys::catalog(&owner.catalog))?;
+        Some(Owner { catalog: owner.catalog.clone(), created: core_revision(catalog.created) })
+    });
+    let mut txn = requests::put_flow(id, None, &Flow { owner, ..flow.clone() });
+    if let Some(checkpoint) = checkpoint {
+        let seen = entry(target, &keys::checkpoint(id)).map(|it| core_revision(it.modified));
+        join(&mut txn, &handover::checkpoint(id, seen, checkpoint));
+    }
+    Ok(ImportAction::Create(txn))
+}
+
+/// An existing sync record is kept: the reconciler changes it all the time.
+fn plan_sync(target: &Snapshot, name: &CatalogName, sync: &CatalogSync) -> ImportAction {
+    let key = keys::sync(name);
+    match (entry(target, &keys::catalog(name)), entry(target, &key)) {
+        (Some(catalog), None) => {
+            let txn = Txn::new().guard(Guard::CreatedAt(catalog.key.clone(), catalog.created));
+            ImportAction::Create(txn.guard(Guard::Absent(key.clone())).put(key, encode(sync)))
+        }
+        (None, _) | (_, Some(_)) => ImportAction::Keep,
+    }
+}

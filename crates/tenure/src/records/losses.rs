@@ -1,0 +1,161 @@
+//! The record of flows and catalogs that the store's database has lost.
+//!
+//! Every server that was running compares its own copy with what is left. The total that operators see is in the cluster
+//! record. A *marker*, one for each loss, says what has been counted and whether a write-back is under way. It outlives
+//! the acknowledgement, so a slow server neither reports the loss again nor writes back flows that were removed since.
+
+use serde::{Deserialize, Serialize};
+use tenure_core::record::{ClusterRecord, Loss};
+use tenure_store::{Entry, Guard, Key, Snapshot, Txn};
+
+use super::{
+    Undecodable, as_seen, core_revision, encode,
+    export::{self, decoded, entry},
+    keys,
+};
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Marker {
+    /// The latest change of a flow or catalog in the copies that were compared.
+    revision: u64,
+    flows: u64,
+    catalogs: u64,
+    /// The store was emptied completely.
+    is_emptied: bool,
+    is_restoring: bool,
+    /// The total includes an earlier loss that was neither restored nor acknowledged.
+    follows_unrestored: bool,
+}
+
+/// What a server has to do about a loss.
+pub struct LossPlan {
+    /// The commit that records it; none if another server has already done that.
+    pub txn: Option<Txn>,
+    /// How many flows are missing or differ.
+    pub flows: u64,
+    /// How many catalogs are missing or differ.
+    pub catalogs: u64,
+    /// The store was emptied, and no server has finished writing the records back.
+    pub needs_write_back: bool,
+}
+
+/// The prefixes to read for [`plan`].
+pub fn prefixes() -> Vec<Key> {
+    [keys::CLUSTER, keys::LOSSES, keys::CATALOGS, keys::FLOWS].map(Into::into).into()
+}
+
+/// Compares a server's copy from before a loss with the store as it is now.
+///
+/// # Errors
+/// A cluster record or the marker is missing or unreadable.
+pub fn plan(before: &Snapshot, now: &Snapshot) -> Result<LossPlan, Undecodable> {
+    let ((_, former), (stored, cluster)) = (cluster_of(before)?, cluster_of(now)?);
+    let key = keys::loss(&former);
+    let seen: Option<Marker> = export::record(now, &key)?;
+    let revision = documents(before).map(|it| it.modified.0).max().unwrap_or(0);
+    if let Some(seen) = seen.as_ref().filter(|seen| seen.revision >= revision) {
+        return Ok(LossPlan {
+            txn: None,
+            flows: seen.flows,
+            catalogs: seen.catalogs,
+            needs_write_back: seen.is_restoring,
+        });
+    }
+    let is_same_cluster = cluster.id == former.id;
+    // An unacknowledged loss was in the cluster record, which has been lost, too.
+    let total = cluster.loss.or(former.loss.filter(|_| !is_same_cluster && seen.is_none()));
+    let seen = seen.unwrap_or_else(|| Marker {
+        // Recovery creates a cluster record, above all former revisions, only if none was left. Any flows that exist then
+        // were applied after the loss.
+        is_emptied: !is_same_cluster && (stored.created > before.at || documents(now).next().is_none()),
+        follows_unrestored: total.is_some_and(|loss| !loss.is_restored),
+        ..Marker::default()
+    });
+    let count = |prefix: &str| {
+        let lost = under(before, prefix).filter(|it| seen.is_emptied || !survives(it, before, now));
+        // Their removal was lost.
+        let revived = under(now, prefix).filter(|it| it.created <= before.at && entry(before, &it.key).is_none());
+        (lost.count() + revived.filter(|_| is_same_cluster).count()) as u64
+    };
+    let (flows, catalogs) = (count(keys::FLOWS).max(seen.flows), count(keys::CATALOGS).max(seen.catalogs));
+    let is_restoring = seen.is_emptied && flows + catalogs > 0;
+    let mut txn = put_marker(now, key, &Marker { revision, flows, catalogs, is_restoring, ..seen });
+    if (flows, catalogs) != (seen.flows, seen.catalogs) {
+        let total = total.unwrap_or_default();
+        let loss = Loss {
+            flows: total.flows + flows - seen.flows,
+            catalogs: total.catalogs + catalogs - seen.catalogs,
+            is_restored: false,
+        };
+        txn = put_loss(txn, stored, cluster, Some(loss));
+    }
+    Ok(LossPlan { txn: Some(txn), flows, catalogs, needs_write_back: is_restoring })
+}
+
+/// The commits that write back what an import leaves out: the cordons, and the keys as they were wrapped for each secret.
+/// Each may be refused, because the record exists.
+pub fn put_back(before: &Snapshot) -> Vec<Txn> {
+    let put = |it: &Entry| Txn::new().guard(Guard::Absent(it.key.clone())).put(it.key.clone(), it.value.clone());
+    under(before, keys::CORDONS).chain(entry(before, keys::SEALING)).map(put).collect()
+}
+
+/// The commit that ends a write-back; none if another server has ended it. `now` has the cluster record and the markers.
+///
+/// # Errors
+/// A cluster record or the marker is unreadable.
+pub fn finish(before: &Snapshot, now: &Snapshot, is_complete: bool) -> Result<Option<Txn>, Undecodable> {
+    let key = keys::loss(&cluster_of(before)?.1);
+    let Some(marker) = export::record::<Marker>(now, &key)?.filter(|it| it.is_restoring) else { return Ok(None) };
+    let (stored, cluster) = cluster_of(now)?;
+    let is_restored = is_complete && !marker.follows_unrestored;
+    let loss = cluster.loss.map(|loss| Loss { is_restored, ..loss });
+    Ok(Some(put_loss(put_marker(now, key, &Marker { is_restoring: false, ..marker }), stored, cluster, loss)))
+}
+
+/// The commit that clears the loss from the cluster record; none if it has none.
+///
+/// # Errors
+/// The cluster record is missing or unreadable.
+pub fn acknowledge(now: &Snapshot) -> Result<Option<Txn>, Undecodable> {
+    let (stored, cluster) = cluster_of(now)?;
+    Ok(cluster.loss.is_some().then(|| put_loss(Txn::new(), stored, cluster, None)))
+}
+
+fn cluster_of(snapshot: &Snapshot) -> Result<(&Entry, ClusterRecord), Undecodable> {
+    let stored = entry(snapshot, keys::CLUSTER)
+        .ok_or_else(|| Undecodable { why: "the cluster has not been bootstrapped yet".to_owned() })?;
+    Ok((stored, decoded(stored)?))
+}
+
+fn under<'s>(snapshot: &'s Snapshot, prefix: &'s str) -> impl Iterator<Item = &'s Entry> {
+    snapshot.entries.iter().filter(move |it| it.key.starts_with(prefix))
+}
+
+fn documents(snapshot: &Snapshot) -> impl Iterator<Item = &Entry> {
+    under(snapshot, keys::CATALOGS).chain(under(snapshot, keys::FLOWS))
+}
+
+/// True if a flow or catalog is still as it was. Recovery rewrites flow records, so their bytes may differ.
+fn survives(former: &Entry, before: &Snapshot, now: &Snapshot) -> bool {
+    let Some(current) = entry(now, &former.key) else { return false };
+    let is_same = || {
+        let difference = if former.key.starts_with(keys::FLOWS) {
+            export::flow_difference(&export::stored_flow(before, former)?, &export::stored_flow(now, current)?)
+        } else {
+            export::catalog_difference(&decoded(former)?, &decoded(current)?)
+        };
+        Ok::<_, Undecodable>(difference.is_none())
+    };
+    current.value == former.value || is_same() == Ok(true)
+}
+
+fn put_marker(now: &Snapshot, key: Key, marker: &Marker) -> Txn {
+    let seen = entry(now, &key).map(|it| core_revision(it.modified));
+    Txn::new().guard(as_seen(key.clone(), seen)).put(key, encode(marker))
+}
+
+fn put_loss(txn: Txn, stored: &Entry, cluster: ClusterRecord, loss: Option<Loss>) -> Txn {
+    let txn = txn.guard(Guard::Unchanged(stored.key.clone(), stored.modified));
+    txn.put(keys::CLUSTER, encode(&ClusterRecord { loss, ..cluster }))
+}

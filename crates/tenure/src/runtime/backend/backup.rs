@@ -1,0 +1,53 @@
+//! A server's side of the API for export, import and losses.
+
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+
+use super::ServerBackend;
+use crate::{
+    api::{
+        backend::Refusal,
+        backup::BackupBackend,
+        views::{ExportView, ImportRequest, ImportView},
+    },
+    records::{core_revision, keys, losses},
+    runtime::backup::Backups,
+};
+
+impl BackupBackend for ServerBackend {
+    fn export(&self) -> BoxFuture<'_, Result<ExportView, Refusal>> {
+        Box::pin(async move { Backups::of(self).export().await })
+    }
+
+    fn import(&self, request: ImportRequest) -> BoxFuture<'_, Result<ImportView, Refusal>> {
+        Box::pin(async move {
+            let nodes: Vec<_> = {
+                let snapshot = self.read_model.snapshot();
+                snapshot.records().versions().map(|(name, version)| (name.clone(), version.to_owned())).collect()
+            };
+            let backups = Backups::of(self);
+            let imported = backups.import(request, &nodes).await?;
+            if let Ok(now) = backups.read(Vec::new()).await {
+                self.reach(core_revision(now.at)).await;
+            }
+            Ok(imported)
+        })
+    }
+
+    fn acknowledge_loss(&self) -> BoxFuture<'_, Result<bool, Refusal>> {
+        Box::pin(async move {
+            let Some(at) = Backups::of(self).update(&[keys::CLUSTER], losses::acknowledge).await? else {
+                return Ok(false);
+            };
+            self.reach(at).await;
+            Ok(true)
+        })
+    }
+}
+
+impl Backups {
+    pub(in crate::runtime) fn of(server: &ServerBackend) -> Backups {
+        Backups { world: Arc::clone(&server.world), store: Arc::clone(&server.store), keys: Arc::clone(&server.keys) }
+    }
+}

@@ -1,0 +1,269 @@
+//! Export and import against a store.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use hex::FromHex as _;
+use tenure_connect::{
+    keyring::{KeyBytes, Keyring},
+    world::World,
+};
+use tenure_core::{
+    flow::spec::{HasSecrets, Secret},
+    id::{NodeName, Revision},
+    record::SealingRecord,
+    release::{unread, unread_catalog},
+};
+use tenure_store::{Key, Snapshot, Store, Txn, state::RESTORE_PACE};
+
+use super::{
+    calls::{self, PATIENCE, TRIES},
+    cluster_keys::ClusterKeys,
+};
+use crate::{
+    api::{
+        backend::Refusal,
+        views::{ExportView, ExportedKeys, ImportConflict, ImportCounts, ImportRequest, ImportView},
+    },
+    documents::{self, Mistake},
+    records::{
+        Undecodable, export,
+        import::{self, ImportAction, ImportRecords, ImportStage},
+        join, keys, lineage,
+        sealing::WrappingKeys,
+    },
+};
+
+/// A lineage is multiplied by [`RESTORE_PACE`] to make an origin, which sinks keep as a signed number.
+const MAX_LINEAGE: u64 = i64::MAX as u64 / RESTORE_PACE / 2;
+const MISSING_SECRET: &str = "the export has sealed secrets, and this server's TENURE_SECRET does not open them; pass the \
+                              exporting cluster's secret with --old-secret-file FILE, or add it to TENURE_SECRET on this \
+                              cluster's servers, after their own secret and a space";
+
+/// A server's access to the store and to the cluster's keys.
+#[derive(Clone)]
+pub(super) struct Backups {
+    pub(super) world: Arc<dyn World>,
+    pub(super) store: Arc<dyn Store>,
+    pub(super) keys: Arc<ClusterKeys>,
+}
+
+impl Backups {
+    /// Exports the store as it is now.
+    pub(super) async fn export(&self) -> Result<ExportView, Refusal> {
+        self.export_of(Arc::new(self.read(export::prefixes()).await?)).await
+    }
+
+    pub(super) async fn export_of(&self, snapshot: Arc<Snapshot>) -> Result<ExportView, Refusal> {
+        let keyring = export::record(&snapshot, keys::SEALING)?.and_then(|it| self.keys.open_foreign(&it));
+        Ok(blocking(move || export::export(&snapshot, keyring.as_ref())).await??)
+    }
+
+    /// Checks and imports an export or a part of one. `nodes` are the live nodes with their versions.
+    pub(super) async fn import(
+        &self,
+        request: ImportRequest,
+        nodes: &[(NodeName, String)],
+    ) -> Result<ImportView, Refusal> {
+        let ImportRequest { export, old_keys, check_only } = request;
+        if export.lineage > MAX_LINEAGE {
+            return Err(Refusal::Invalid(format!(
+                "the export is damaged: no cluster has the lineage {}",
+                export.lineage
+            )));
+        }
+        let mut records = self.open(&export, &old_keys)?;
+        check_documents(&records)?;
+        check_readable(&records, nodes)?;
+        self.seal(&mut records, check_only).await?;
+        if check_only { Ok(ImportView::default()) } else { self.write(export.lineage, &records).await }
+    }
+
+    /// Imports records that this cluster itself held. They were checked when they were applied.
+    pub(super) async fn import_own(&self, export: &ExportView) -> Result<ImportView, Refusal> {
+        let mut records = self.open(export, &[])?;
+        self.seal(&mut records, false).await?;
+        self.write(export.lineage, &records).await
+    }
+
+    /// Decodes the records and opens their secrets.
+    fn open(&self, export: &ExportView, old_keys: &[String]) -> Result<ImportRecords, Refusal> {
+        let mut records = ImportRecords::decode(export).map_err(Refusal::Invalid)?;
+        if records.has_secret(Secret::is_sealed) {
+            let keyring = export.sealing.as_ref().map(|keys| self.keyring_of(export, keys, old_keys)).transpose()?;
+            records.open(keyring.as_ref());
+        }
+        Ok(records)
+    }
+
+    fn keyring_of(&self, export: &ExportView, keys: &ExportedKeys, old_keys: &[String]) -> Result<Keyring, Refusal> {
+        let record = SealingRecord { wrapped: keys.wrapped.clone(), clear: keys.clear.clone() };
+        let given: Result<Vec<KeyBytes>, _> = old_keys.iter().map(KeyBytes::from_hex).collect();
+        let given = given
+            .map_err(|error| Refusal::Invalid(format!("old_keys must have 64 hexadecimal digits each: {error}")))?;
+        // A caller who has the keys can read the secrets anyway, and may edit the records.
+        if let Some(keyring) = (WrappingKeys { keys: given, in_clear: true }).open(&record) {
+            return Ok(keyring);
+        }
+        let keyring = self.keys.open_foreign(&record).ok_or_else(|| {
+            let wrong = "the secret in --old-secret-file does not open the export's sealed secrets; use the TENURE_SECRET \
+                         that the cluster had when it was exported";
+            Refusal::Invalid(if old_keys.is_empty() { MISSING_SECRET } else { wrong }.to_owned())
+        })?;
+        // Any other caller could have a secret sent to an address of their own by editing its flow.
+        match import::first_unsigned(export, &keyring) {
+            None => Ok(keyring),
+            Some(name) => Err(Refusal::Invalid(format!(
+                "{name} has sealed secrets and does not match its signature; to import an edited file, pass the exporting \
+                 cluster's secret with --old-secret-file FILE"
+            ))),
+        }
+    }
+
+    async fn seal(&self, records: &mut ImportRecords, check_only: bool) -> Result<(), Refusal> {
+        if records.has_secret(|secret| matches!(secret, Secret::Value(_))) {
+            records.seal(&if check_only { self.keys.for_comparing().await? } else { self.keys.for_sealing().await? });
+        }
+        Ok(())
+    }
+
+    async fn write(&self, lineage: u64, records: &ImportRecords) -> Result<ImportView, Refusal> {
+        // This comes first, so that every token of an imported flow fences off the exporting cluster.
+        let timeout = self.store.scale_timeout(PATIENCE);
+        let raised = self.world.within(timeout, lineage::outgrow(&*self.store, lineage)).await;
+        let raised = raised.ok_or_else(|| Refusal::Unknown("timed out raising the lineage".to_owned()))?;
+        raised.map_err(|unavailable| Refusal::Unavailable(unavailable.why))?;
+        let (catalogs, mut conflicts) = self.write_stage(records, ImportStage::Catalogs, "catalog").await?;
+        let (flows, more) = self.write_stage(records, ImportStage::Flows, "flow").await?;
+        conflicts.extend(more);
+        self.write_stage(records, ImportStage::Syncs, "sync").await?;
+        Ok(ImportView { catalogs, flows, conflicts })
+    }
+
+    /// Creates the missing records of one kind, and plans again whenever another writer gets in between.
+    async fn write_stage(
+        &self,
+        records: &ImportRecords,
+        stage: ImportStage,
+        kind: &str,
+    ) -> Result<(ImportCounts, Vec<ImportConflict>), Refusal> {
+        let Some(prefixes) = records.prefixes(stage) else { return Ok(Default::default()) };
+        let (mut created, mut fewest_missing, mut stalls) = (BTreeSet::new(), usize::MAX, 0);
+        while stalls < TRIES {
+            let (mut unchanged, mut conflicts, mut missing) = (0, Vec::new(), Vec::new());
+            let actions = records.plan(stage, &self.read(prefixes.clone()).await?)?;
+            for (name, action) in actions.into_iter().filter(|(name, _)| !created.contains(name)) {
+                match action {
+                    ImportAction::Create(txn) => missing.push((name, txn)),
+                    ImportAction::Keep => unchanged += 1,
+                    ImportAction::Conflict(what) => {
+                        conflicts.push(ImportConflict {
+                            kind: kind.into(),
+                            name: name.into(),
+                            difference: what.into(),
+                        });
+                    }
+                }
+            }
+            // Losing a race against another import is progress, too.
+            stalls = if missing.len() < fewest_missing { 0 } else { stalls + 1 };
+            fewest_missing = fewest_missing.min(missing.len());
+            match self.create(missing, &mut created).await {
+                Ok(()) => return Ok((ImportCounts { created: created.len() as u64, unchanged }, conflicts)),
+                Err(Refusal::Raced) => (),
+                Err(refusal) => return Err(refusal),
+            }
+        }
+        Err(Refusal::Raced)
+    }
+
+    /// Commits as many records at a time as fit, and adds their names to `created`.
+    async fn create<'r>(&self, missing: Vec<(&'r str, Txn)>, created: &mut BTreeSet<&'r str>) -> Result<(), Refusal> {
+        let mut missing = missing.into_iter().peekable();
+        while let Some((name, mut txn)) = missing.next() {
+            let mut names = vec![name];
+            while let Some((name, more)) = missing.next_if(|(_, more)| txn.has_room_for(more)) {
+                join(&mut txn, &more);
+                names.push(name);
+            }
+            self.commit(txn).await?;
+            created.extend(names);
+        }
+        Ok(())
+    }
+
+    /// Commits what `plan` makes of these prefixes, reading again after a race. Returns the revision, if it wrote.
+    pub(super) async fn update(
+        &self,
+        prefixes: &[&str],
+        plan: impl Fn(&Snapshot) -> Result<Option<Txn>, Undecodable>,
+    ) -> Result<Option<Revision>, Refusal> {
+        for _ in 0..TRIES {
+            let snapshot = self.read(prefixes.iter().copied().map(Into::into).collect()).await?;
+            let Some(txn) = plan(&snapshot)? else { return Ok(None) };
+            match self.commit(txn).await {
+                Err(Refusal::Raced) => (),
+                result => return result.map(Some),
+            }
+        }
+        Err(Refusal::Raced)
+    }
+
+    pub(super) async fn read(&self, prefixes: Vec<Key>) -> Result<Snapshot, Refusal> {
+        calls::read_all(&*self.world, &*self.store, prefixes).await
+    }
+
+    pub(super) async fn commit(&self, txn: Txn) -> Result<Revision, Refusal> {
+        calls::commit(&*self.world, &*self.store, txn).await
+    }
+}
+
+impl From<Undecodable> for Refusal {
+    fn from(error: Undecodable) -> Refusal {
+        Refusal::NotNow(error.why)
+    }
+}
+
+/// Runs work on all records of a store. With 100,000 flows it takes seconds, which would stall other tasks.
+pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Refusal> {
+    tokio::task::spawn_blocking(work).await.map_err(|error| Refusal::NotNow(error.to_string()))
+}
+
+/// Checks the opened documents as an apply would: the file may have been edited.
+fn check_documents(records: &ImportRecords) -> Result<(), Refusal> {
+    fn text(document: &(impl HasSecrets + serde::Serialize)) -> String {
+        let mut document = document.clone();
+        // A secret that is still sealed was already unreadable in the exporting cluster.
+        document.change_secrets(&mut |secret| {
+            if secret.is_sealed() {
+                *secret = Secret::Value("lost".to_owned());
+            }
+        });
+        serde_json::to_string(&document).expect("documents are plain data with text keys")
+    }
+    let invalid = |what: String, mistakes: Vec<Mistake>| {
+        let messages: Vec<String> = mistakes.into_iter().map(|mistake| mistake.message).collect();
+        Refusal::Invalid(format!("{what} is not valid: {}; fix it in the export, or remove it", messages.join("; ")))
+    };
+    for (name, catalog) in &records.catalogs {
+        documents::catalog_from_json("export", &text(&catalog.document))
+            .map_err(|mistakes| invalid(format!("the catalog {name}"), mistakes))?;
+    }
+    for (id, flow) in &records.flows {
+        let text = text(&flow.document);
+        if documents::good_json(&text).is_none() {
+            documents::from_json("export", 1, &text).map_err(|mistakes| invalid(format!("the flow {id}"), mistakes))?;
+        }
+    }
+    Ok(())
+}
+
+/// Refuses documents that one of these nodes cannot read.
+fn check_readable(records: &ImportRecords, nodes: &[(NodeName, String)]) -> Result<(), Refusal> {
+    let versions = || nodes.iter().map(|(name, version)| (name, version.as_str()));
+    let catalogs = records.catalogs.values().find_map(|catalog| unread_catalog(&catalog.document, versions()));
+    let unreadable = catalogs.or_else(|| records.flows.values().find_map(|flow| unread(&flow.document, versions())));
+    unreadable.map_or(Ok(()), |it| Err(Refusal::OlderNode(it)))
+}
+
+#[cfg(test)]
+mod tests;

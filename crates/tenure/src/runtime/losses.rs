@@ -1,0 +1,104 @@
+//! Reports flows and catalogs that the store's database has lost, and writes them back if it was emptied.
+//!
+//! After a partial loss nothing is written back: the database may have been restored from a backup on purpose.
+
+use std::{sync::Arc, time::Duration};
+
+use tenure_store::Snapshot;
+use tracing::{debug, error, warn};
+
+use super::{
+    backend::ServerBackend,
+    backup::{Backups, blocking},
+    engine::Engine,
+};
+use crate::{
+    api::{backend::Refusal, views::ImportView},
+    records::{keys, losses},
+};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// How many conflicts of a write-back are logged by name.
+const MAX_LOGGED_CONFLICTS: usize = 100;
+
+/// Handles every loss that this server notices. Returns at once unless the store is in a database.
+pub(super) async fn watch(server: Arc<ServerBackend>) {
+    let Engine::Journal(engine) = &server.engine else { return };
+    let backups = Backups::of(&server);
+    loop {
+        if let Some(before) = engine.journal.take_lost()
+            && let Err(refusal) = handle(&backups, Arc::new(before)).await
+        {
+            error!("cannot recover what the store has lost: {refusal}; import a backup, or apply the documents again");
+        }
+        server.world.sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// `before` is this server's copy of the store from before the loss.
+pub(super) async fn handle(backups: &Backups, before: Arc<Snapshot>) -> Result<(), Refusal> {
+    if !retry(backups, || record(backups, &before)).await? {
+        return Ok(());
+    }
+    let written = write_back(backups, &before).await?;
+    for conflict in written.conflicts.iter().take(MAX_LOGGED_CONFLICTS) {
+        let (kind, name, difference) = (&conflict.kind, &conflict.name, &conflict.difference);
+        warn!(
+            "the {kind} {name} was not written back: it was created again after the loss, and its {difference} differs"
+        );
+    }
+    let finish = |now: &Snapshot| losses::finish(&before, now, written.conflicts.is_empty());
+    if retry(backups, || backups.update(&[keys::CLUSTER, keys::LOSSES], finish)).await?.is_some() {
+        warn!(conflicts = written.conflicts.len(), "finished writing the lost flows and catalogs back into the store");
+    }
+    Ok(())
+}
+
+/// Records the loss unless another server has. Returns true if the records have to be written back.
+async fn record(backups: &Backups, before: &Arc<Snapshot>) -> Result<bool, Refusal> {
+    let (before, now) = (Arc::clone(before), backups.read(losses::prefixes()).await?);
+    let losses::LossPlan { txn, flows, catalogs, needs_write_back } =
+        blocking(move || losses::plan(&before, &now)).await??;
+    let Some(txn) = txn else { return Ok(needs_write_back) };
+    backups.commit(txn).await?;
+    if needs_write_back {
+        error!(flows, catalogs, "the store was emptied; writing its flows and catalogs back from this server's copy");
+    } else if flows + catalogs > 0 {
+        error!(flows, catalogs, "the store has lost recent changes of flows or catalogs; repeat those changes");
+    }
+    Ok(needs_write_back)
+}
+
+async fn write_back(backups: &Backups, before: &Arc<Snapshot>) -> Result<ImportView, Refusal> {
+    for txn in losses::put_back(before) {
+        let put = || async {
+            match backups.commit(txn.clone()).await {
+                Ok(_) | Err(Refusal::Raced) => Ok(()),
+                Err(refusal) => Err(refusal),
+            }
+        };
+        retry(backups, put).await?;
+    }
+    let mut written = ImportView::default();
+    for part in backups.export_of(Arc::clone(before)).await?.into_parts() {
+        written.add(retry(backups, || backups.import_own(&part)).await?);
+    }
+    Ok(written)
+}
+
+/// Repeats a step for as long as its error is temporary.
+async fn retry<T, F>(backups: &Backups, step: impl Fn() -> F) -> Result<T, Refusal>
+where
+    F: Future<Output = Result<T, Refusal>>,
+{
+    loop {
+        match step().await {
+            Err(refusal @ (Refusal::Unavailable(_) | Refusal::Unknown(_) | Refusal::Raced)) => {
+                debug!("cannot handle the store's loss yet: {refusal}; retrying in {RETRY_INTERVAL:?}");
+            }
+            result => return result,
+        }
+        backups.world.sleep(RETRY_INTERVAL).await;
+    }
+}
