@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tenure_store::{Committed, Renewal, Store, Txn};
+use tenure_store::{Committed, Renewal, Store, TimeoutScale, Txn};
 use tenure_store_journal::{
     Journal,
     driver::{Driver as _, If, JournalRow, Space},
@@ -17,7 +17,7 @@ use crate::{
 };
 
 async fn open(urls: &[String], name: &str) -> Journal {
-    let driver = Table::open(login(urls), TABLE).await.expect("a database");
+    let driver = Table::open(login(urls), TABLE, TimeoutScale::default()).await.expect("a database");
     Journal::open(Arc::new(driver), settings(name)).await.expect("a store")
 }
 
@@ -70,8 +70,9 @@ async fn a_primary_that_hangs_is_left_for_the_one_that_takes_writes() {
 async fn a_server_that_takes_no_writes_any_more_is_left_for_the_one_that_does() {
     let (one, other) = (Postgres::start(), Postgres::start());
     let row = |at| JournalRow { at, tag: at, body: vec![1] };
-    let at_other = Table::open(login(&[other.url()]), TABLE).await.expect("a database");
-    let table = Table::open(login(&[one.url(), other.url()]), TABLE).await.expect("a database");
+    let at_other = Table::open(login(&[other.url()]), TABLE, TimeoutScale::default()).await.expect("a database");
+    let table =
+        Table::open(login(&[one.url(), other.url()]), TABLE, TimeoutScale::default()).await.expect("a database");
     assert_eq!(table.put(Space::Lease, row(1), If::Absent).await, Ok(true));
     // The connection stays, and so do the answers to reads.
     one.sql(&one.url(), "ALTER SYSTEM SET default_transaction_read_only = on");
