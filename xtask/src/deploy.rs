@@ -10,7 +10,9 @@ use crate::{
 /// Names the directory that has the [`PROGRAMS`]. The tests read it too.
 pub(crate) const VARIABLE: &str = "TENURE_DEPLOY_TOOLS";
 const PROGRAMS: [&str; 3] = ["docker-compose", "helm", "cfn-lint"];
-const PACKAGES: [&str; 3] = ["docker-compose=5", "kubernetes-helm=4", "cfn-lint=1"];
+const PACKAGES: [&str; 4] = ["docker-compose=5", "kubernetes-helm=4", "python=3.13", "pip"];
+/// AWS's own package on PyPI. The launcher in conda-forge's builds 1.46 and 1.47 imports a module that does not exist.
+const CFN_LINT: &str = "cfn-lint>=1.40,<2";
 
 const CHART: &str = "deploy/helm/tenure";
 /// With these, every branch of the chart's templates is rendered at least once.
@@ -57,6 +59,8 @@ pub(crate) fn tools() -> Result<String, Failed> {
     }
     let what = PROGRAMS.join(", ");
     conda::install(&what, &PACKAGES, &prefix(), VARIABLE)?;
+    let python = prefix().join("bin/python").to_string_lossy().into_owned();
+    steps::run("cfn-lint", &python, &["-m", "pip", "install", "--quiet", "--root-user-action=ignore", CFN_LINT])?;
     installed().ok_or_else(|| Failed(format!("installed {what}, but cannot find them in {}", prefix().display())))
 }
 
