@@ -49,7 +49,7 @@ fn view(draw: &mut Draw<'_>) -> PlacementInput {
         flows.push(flow(flows.len(), nodes.len(), draw));
     }
     let requires = std::iter::once(Require::default()).chain((0..ZONES.len()).map(require)).collect();
-    PlacementInput { nodes, flows, requires, spreads: 4 }
+    PlacementInput { nodes, flows, requires, spreads: 4, ..PlacementInput::default() }
 }
 
 fn node(number: usize, draw: &mut Draw<'_>) -> NodeSlot {

@@ -148,6 +148,7 @@ pub(crate) fn record_seeds() -> Vec<Vec<u8>> {
         capacity: Some(5),
         leaving: true,
         suspected: false,
+        self_check: None,
         version: "1".to_owned(),
         lease: 3,
     };
@@ -164,7 +165,7 @@ pub(crate) fn record_seeds() -> Vec<Vec<u8>> {
         encode(&verdict),
         encode(&order),
         encode(&CoordinatorRecord { node: n1, session }),
-        encode(&ClusterRecord { id: "c".to_owned(), lineage: 1 }),
+        encode(&ClusterRecord { id: "c".to_owned(), lineage: 1, loss: None }),
     ];
     records.iter().enumerate().map(|(kind, record)| [&[kind as u8], &record[..]].concat()).collect()
 }

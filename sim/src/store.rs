@@ -277,7 +277,7 @@ impl SimStore {
 
     /// The cluster's own facts, as the first server writes them.
     pub fn found(&self) {
-        let cluster = ClusterRecord { id: "simulated".to_owned(), lineage: 1 };
+        let cluster = ClusterRecord { id: "simulated".to_owned(), lineage: 1, loss: None };
         let txn = Txn::new().put(keys::CLUSTER, records::encode(&cluster));
         drop(self.0.memory.commit(txn).now_or_never());
         self.observe();

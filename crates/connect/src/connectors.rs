@@ -7,7 +7,10 @@ use futures_util::{
     future::{BoxFuture, Either, ready},
 };
 use tenure_core::{
-    flow::{Exit, Reason, Spec, spec::Document},
+    flow::{
+        Exit, Reason, Spec,
+        spec::{Document, Sink},
+    },
     grant::Grant,
     id::FlowId,
     token::Token,
@@ -102,6 +105,22 @@ impl Connectors {
         Box::pin(async move {
             let sink = sink.await.map_err(ClaimError::Failed)?;
             sink.fence(&grant).await
+        })
+    }
+
+    /// Checks that this node has what the flow needs, and can query its sink. Writes nothing, and does not connect to
+    /// the upstream. See [`tenure_core::fitness`].
+    pub fn check(&self, spec: Arc<Spec>) -> BoxFuture<'static, Result<(), Reason>> {
+        let (opener, sinks) = (Arc::clone(&self.opener), Arc::clone(&self.sinks));
+        Box::pin(async move {
+            opener.check(&spec).await?;
+            let _handle = sinks.open(Arc::clone(&spec)).await?;
+            // Each host may have its own file, which the first flow creates.
+            if matches!(spec.sink, Sink::Sqlite(_)) {
+                return Ok(());
+            }
+            let looked = sinks.look(vec![(spec.id.clone(), spec)]).await;
+            looked.into_values().try_for_each(|fence| fence.map(drop))
         })
     }
 

@@ -49,6 +49,11 @@ impl<T: Opener + 'static> Opener for Unsealing<T> {
         self.inner.room()
     }
 
+    fn check(&self, spec: &Arc<Spec>) -> BoxFuture<'static, Result<(), Reason>> {
+        let (inner, keys, spec) = (self.inner.clone(), self.keys.clone(), spec.clone());
+        Box::pin(async move { inner.check(&opened(spec, &*keys).await?).await })
+    }
+
     fn hurdle(&self, document: &Document) -> Option<Reason> {
         self.inner.hurdle(document)
     }

@@ -187,7 +187,7 @@ fn input(nodes: usize, flows: usize) -> PlacementInput {
         nodes: (0..nodes).map(node).collect(),
         flows: (0..flows).map(flow).collect(),
         requires: vec![Default::default()],
-        spreads: 0,
+        ..PlacementInput::default()
     }
 }
 

@@ -7,7 +7,7 @@
 //! 2. [`flow`]: what a person asked for, how it is doing, how it ends and what happens then.
 //! 3. [`record`]: the facts that the store keeps; [`release`]: who can read them.
 //! 4. [`session`], [`grant`]: may I still act, and the right to write.
-//! 5. [`placement`]: which node runs what, and why.
+//! 5. [`placement`]: which node runs what, and why; [`fitness`]: whether a node is to blame for failing flows.
 //! 6. [`node`], [`coordinator`]: the two machines.
 //! 7. [`failure_detector`]: how servers agree that a process is gone.
 //! 8. [`upstream`]: how fast connections to one host are opened.
@@ -18,6 +18,7 @@
 pub mod catalog;
 pub mod checkpoint;
 pub mod director;
+pub mod fitness;
 pub mod flow;
 pub mod grant;
 pub mod session;

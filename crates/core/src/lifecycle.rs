@@ -4,7 +4,7 @@
 //! ```text
 //!                          none        released      session gone    live: held     leaving   stopping   close
 //!  run                     Homeless    Homeless      Homeless        Running        Moving    ToKeep     Homeless
-//!  stop, no verdict yet    ToJudge     ToClose       ToClose         ToStop         ToStop    Halting    Closing
+//!  stop, no verdict yet    ToClose     ToClose       ToClose         ToStop         ToStop    Halting    Closing
 //!   and no fence in sink   ToJudge     ToJudge       ToJudge         ToStop         ToStop    Halting    Closing
 //!  stop, verdict counts    Stopped, or ToForget when it was asked to be forgotten
 //! ```
@@ -144,6 +144,13 @@ impl<'p> Records<'p> {
         self.documents().any(has_fence)
     }
 
+    /// True if its holder has found that the flow fails because of that node.
+    pub fn is_given_back(&self, cluster_state: &ClusterState) -> bool {
+        let holder = self.assignment.and_then(|holder| cluster_state.nodes.get(&holder.value.node));
+        let self_check = holder.and_then(|node| node.value.self_check.as_ref());
+        self_check.is_some_and(|self_check| self_check.gives_back(&self.flow.value.document))
+    }
+
     /// True if the process of its holder seems gone.
     pub fn is_with_a_suspect(&self, cluster_state: &ClusterState) -> bool {
         self.assignment.is_some_and(|holder| cluster_state.is_suspected(&holder.value.node, holder.value.session))
@@ -220,7 +227,11 @@ impl<'p> Records<'p> {
             return if forget { Lifecycle::ToForget } else { Lifecycle::Stopped };
         }
         let Some(assignment) = self.assignment.map(|a| a.value.as_ref()) else {
-            return Lifecycle::ToJudge { outcome, after: None };
+            // This cluster never placed it, but a worker of a former cluster may still be writing.
+            return match self.has_a_fence() {
+                true => Lifecycle::ToClose { after: None },
+                false => Lifecycle::ToJudge { outcome, after: None },
+            };
         };
         if !assignment.is_out() {
             return if self.has_a_fence() && !self.is_fenced_off(assignment) {

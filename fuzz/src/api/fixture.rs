@@ -65,6 +65,7 @@ pub(super) fn settings() -> ApiSettings {
         identity: None,
         directors: Default::default(),
         inlets: Default::default(),
+        health: Default::default(),
     }
 }
 
@@ -100,6 +101,7 @@ impl FakeBackend {
                 capacity,
                 leaving: false,
                 suspected: false,
+                self_check: None,
                 version: "0".to_owned(),
                 lease: 1,
             };
@@ -247,7 +249,7 @@ impl Backend for FakeBackend {
     fn cluster(&self) -> BoxFuture<'_, ClusterStatus> {
         let inner = self.inner();
         let voters = inner.voters.clone();
-        let raft = Raft { leader: Some("n1".to_owned()), term: 3, voters, learners: Vec::new() };
+        let raft = Raft { leader: Some("n1".to_owned()), term: 3, voters, ..Raft::default() };
         let revision = core_revision(inner.state.revision());
         let id = "c".to_owned();
         Box::pin(ready(ClusterStatus {

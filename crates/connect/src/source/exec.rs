@@ -69,7 +69,7 @@ impl ExecList {
         if end.code == Code::SourceClosed { Ok(printed) } else { Err(end) }
     }
 
-    fn command(&self, name: &str) -> Result<Command, Reason> {
+    pub(super) fn command(&self, name: &str) -> Result<Command, Reason> {
         let Some((program, arguments)) = self.0.get(name).and_then(|argv| argv.split_first()) else {
             let listed: Vec<&str> = self.names().collect();
             let detail = format!(

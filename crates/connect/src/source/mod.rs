@@ -127,6 +127,11 @@ pub trait Opener: Send + Sync {
         Ok(())
     }
 
+    /// Checks that this node has the secrets, files and command that the flow's source needs. Connects to nothing.
+    fn check(&self, _spec: &Arc<Spec>) -> BoxFuture<'static, Result<(), Reason>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
     /// What a flow waits for that is being opened, besides its upstream's answer.
     fn hurdle(&self, _document: &Document) -> Option<Reason> {
         None

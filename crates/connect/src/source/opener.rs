@@ -85,6 +85,21 @@ impl Opener for Sources {
         descriptors::room()
     }
 
+    fn check(&self, spec: &Arc<Spec>) -> BoxFuture<'static, Result<(), Reason>> {
+        let (all, spec) = (self.clone(), Arc::clone(spec));
+        Box::pin(async move {
+            all.check_access(&spec).await?;
+            SourceSecrets::of(&spec).await?;
+            spec.source.exec.iter().try_for_each(|exec| all.exec.command(&exec.name).map(drop))?;
+            for path in spec.source.tls_files() {
+                let missing =
+                    |error| Reason::new(Code::SecretMissing, format!("the file {path} is not on this node: {error}"));
+                tokio::fs::metadata(path).await.map_err(missing)?;
+            }
+            Ok(())
+        })
+    }
+
     fn open(&self, spec: &Arc<Spec>, position: Option<&Position>) -> Opening {
         self.open_if_changed(spec, position, None)
     }

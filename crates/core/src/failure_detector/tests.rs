@@ -45,6 +45,7 @@ fn node(peer: bool, session: SessionId) -> Stored<Arc<Node>> {
         capacity: None,
         leaving: false,
         suspected: false,
+        self_check: None,
         version: text(),
         lease: 0,
     };

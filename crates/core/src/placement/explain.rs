@@ -134,6 +134,7 @@ impl fmt::Display for SlotState {
         f.write_str(match self {
             SlotState::Open => "open",
             SlotState::Cordoned => "cordoned",
+            SlotState::Unfit => "failing its checks",
             SlotState::Draining => "draining",
             SlotState::Leaving => "leaving",
         })

@@ -1,7 +1,7 @@
 //! The cluster as the planner sees it: names become small numbers once, so that planning itself
 //! compares integers.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use crate::{
     cluster_state::ClusterState,
@@ -35,6 +35,8 @@ pub struct PlacementInput {
     pub requires: Vec<Require>,
     /// How many distinct spread values there are; [`FlowSlot::spread`] is below it.
     pub spreads: u32,
+    /// The flows that fail on their node because of that node, and should go elsewhere.
+    pub given_back: BTreeSet<FlowId>,
 }
 
 /// A node that flows can be on.
@@ -61,6 +63,8 @@ pub enum SlotState {
     Open,
     /// Keeps what it has, takes no more.
     Cordoned,
+    /// The same because of its own checks, but it takes flows that have no other place.
+    Unfit,
     /// Hands over what it has: an operator drains it.
     Draining,
     /// Hands over what it has: its process was told to stop.
@@ -128,6 +132,9 @@ impl PlacementInput {
                 Override::Ignored => None,
             };
             if let Some(place) = place {
+                if matches!(place, Location::On { .. }) && records.is_given_back(cluster_state) {
+                    builder.view.given_back.insert(records.id.clone());
+                }
                 builder.flow(&records, place);
             }
         }
@@ -176,6 +183,7 @@ impl<'p> Builder<'p> {
                 _ if node.value.leaving => SlotState::Leaving,
                 Some(Cordon::Draining) => SlotState::Draining,
                 Some(Cordon::Cordoned) => SlotState::Cordoned,
+                None if !node.value.is_fit() => SlotState::Unfit,
                 None => SlotState::Open,
             };
             view.nodes.push(NodeSlot {
@@ -283,7 +291,7 @@ impl SlotState {
 
     /// True if it keeps the flows it has.
     pub fn keeps(self) -> bool {
-        matches!(self, SlotState::Open | SlotState::Cordoned)
+        matches!(self, SlotState::Open | SlotState::Cordoned | SlotState::Unfit)
     }
 }
 

@@ -11,6 +11,7 @@
 //!    most one flow, wherever the constraints allow);
 //! 4. nothing moves that need not.
 
+mod last_resort;
 mod layout;
 pub mod busy;
 pub mod explain;

@@ -9,6 +9,7 @@ use std::{
 use super::{
     explain::NoPlace,
     input::{FlowSlot, Location, PlacementInput, SlotState},
+    last_resort,
     layout::Layout,
     policy::Policy,
 };
@@ -96,7 +97,7 @@ fn has_room(mut view: PlacementInput, node: u32, flow: usize) -> Result<(), NoPl
     let mut flow = view.flows.swap_remove(flow);
     (flow.location, flow.requested) = (Location::Nowhere(Why::New), None);
     (view.nodes, view.flows) = (vec![only], vec![flow]);
-    match plan(&view, &Policy::default()).unplaced.pop() {
+    match plan_on_open_nodes(&view, &Policy::default()).unplaced.pop() {
         Some(unplaced) => Err(unplaced.why),
         None => Ok(()),
     }
@@ -104,6 +105,11 @@ fn has_room(mut view: PlacementInput, node: u32, flow: usize) -> Result<(), NoPl
 
 /// See the head of [`crate::placement`].
 pub fn plan(view: &PlacementInput, policy: &Policy) -> Plan {
+    last_resort::complete(view, plan_on_open_nodes(view, policy), policy)
+}
+
+/// The plan that gives nothing to unfit nodes.
+pub(super) fn plan_on_open_nodes(view: &PlacementInput, policy: &Policy) -> Plan {
     let mut planner = Planner::new(view);
     planner.place_as_recorded();
     planner.grant_requests();
@@ -173,7 +179,9 @@ impl<'v> Planner<'v> {
             let node = here.name.clone();
             if !here.state.keeps() {
                 self.unplace(flow, Why::Draining { node });
-            } else if !here.has(&self.view.requires[self.layout.flow(flow).require as usize]) {
+            } else if !here.has(&self.view.requires[self.layout.flow(flow).require as usize])
+                || self.view.given_back.contains(&self.layout.flow(flow).id)
+            {
                 self.unplace(flow, Why::Requirement { node });
             }
         }

@@ -82,6 +82,14 @@ impl<'s> SourceKind<'s> {
 }
 
 impl Source {
+    /// The certificate and key files that it names.
+    pub fn tls_files(&self) -> impl Iterator<Item = &String> {
+        let tcp = self.tcp.iter().flat_map(|it| [&it.tls_ca, &it.tls_cert, &it.tls_key]);
+        let websocket = self.websocket.iter().flat_map(|it| [&it.tls_ca, &it.tls_cert, &it.tls_key]);
+        let http = self.http.iter().flat_map(|it| [&it.tls_ca, &it.tls_cert, &it.tls_key]);
+        tcp.chain(websocket).chain(http).flatten()
+    }
+
     /// All that are given; a checked document has one.
     pub fn given(&self) -> impl Iterator<Item = SourceKind<'_>> {
         let Source { tcp, websocket, http, ingest, exec, readers: _, finite: _ } = self;

@@ -37,6 +37,7 @@ fn node(runs_flows: bool, leaving: bool) -> Node {
         capacity: None,
         leaving,
         suspected: false,
+        self_check: None,
         version,
         lease: 1,
     }

@@ -34,7 +34,8 @@ fn on(node: u32) -> Location {
 
 fn world(nodes: usize, flows: impl IntoIterator<Item = Location>) -> PlacementInput {
     let flows: Vec<FlowSlot> = flows.into_iter().enumerate().map(|(i, place)| flow(i, place)).collect();
-    PlacementInput { nodes: (0..nodes).map(node).collect(), flows, requires: vec![Require::default()], spreads: 0 }
+    let (nodes, requires) = ((0..nodes).map(node).collect(), vec![Require::default()]);
+    PlacementInput { nodes, flows, requires, ..PlacementInput::default() }
 }
 
 fn planned(view: &PlacementInput) -> Plan {

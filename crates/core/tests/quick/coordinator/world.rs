@@ -67,7 +67,7 @@ enum Mishap {
 impl World {
     /// An empty cluster.
     pub(crate) fn new() -> World {
-        let cluster = ClusterRecord { id: "story".to_owned(), lineage: 1 };
+        let cluster = ClusterRecord { id: "story".to_owned(), lineage: 1, loss: None };
         let mut store = ClusterState::default();
         store.absorb(Fact::Cluster(Some(Stored::fresh(cluster, Revision(1)))));
         World {
@@ -394,6 +394,7 @@ impl World {
             capacity: None,
             leaving: false,
             suspected: false,
+            self_check: None,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             lease: 0,
         };

@@ -1,0 +1,219 @@
+//! One node's part in the checks: which ones to run in each round, and what follows from their results.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use super::{CheckStage, Failure, MAX_FAILURES, Needs, SelfCheck, Testimony};
+use crate::{
+    cluster_state::ClusterState,
+    flow::{Document, Reason},
+    id::{FlowId, NodeName},
+    moment::Moment,
+    placement::input::Labels,
+};
+
+/// How many checks in a row must fail here while a witness gets further. A single one could fall into the last
+/// moments of a shared outage.
+const CONFIRMATIONS: u32 = 2;
+/// Witnesses that have not responded by then count as failing, too.
+const WITNESS_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long needs are not checked again after a shared failure, so that a long outage costs few writes to the store.
+const SHARED_FAILURE_PAUSE: Duration = Duration::from_secs(20);
+/// The same after a check that passed although flows fail.
+const PASSED_PAUSE: Duration = Duration::from_secs(3);
+/// The most checks that a node repeats for others at a time.
+const MAX_TESTIMONIES: usize = 4 * MAX_FAILURES;
+
+/// What a check is about.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Subject {
+    /// The flow whose document is used.
+    pub flow: FlowId,
+    /// The needs that the document is expected to have.
+    pub needs: Needs,
+}
+
+/// How a check ended.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum CheckResult {
+    /// The node has what the flow needs.
+    Passed,
+    /// It has not.
+    Failed(Reason),
+    /// The flow is gone or stopped, or has other needs now.
+    Obsolete,
+}
+
+/// See the module's head.
+#[derive(Debug)]
+pub struct Inspector {
+    me: NodeName,
+    cases: BTreeMap<Needs, Case>,
+    paused: BTreeMap<Needs, Moment>,
+    testimonies: BTreeMap<Needs, CheckStage>,
+}
+
+/// A check that this node runs for its own sake.
+#[derive(Debug)]
+struct Case {
+    flow: FlowId,
+    require: Labels,
+    /// None before the first result.
+    error: Option<Reason>,
+    since: Moment,
+    witnesses: Vec<NodeName>,
+    /// A witness had got further when the present round began.
+    is_contradicted: bool,
+    confirmations: u32,
+    is_from_start: bool,
+}
+
+impl Inspector {
+    /// For the node of that name.
+    pub fn new(me: NodeName) -> Inspector {
+        Inspector { me, cases: BTreeMap::new(), paused: BTreeMap::new(), testimonies: BTreeMap::new() }
+    }
+
+    /// Adds a flow to the checks, if there is room. Returns true if it was added.
+    pub fn examine(&mut self, now: Moment, needs: Needs, document: &Document, is_from_start: bool) -> bool {
+        self.paused.retain(|_, until| now < *until);
+        if self.cases.len() >= MAX_FAILURES || self.cases.contains_key(&needs) || self.paused.contains_key(&needs) {
+            return false;
+        }
+        let case = Case {
+            flow: document.id.clone(),
+            require: document.placement.require.clone(),
+            error: None,
+            since: now,
+            witnesses: Vec::new(),
+            is_contradicted: false,
+            confirmations: 0,
+            is_from_start,
+        };
+        self.cases.insert(needs, case);
+        true
+    }
+
+    /// Begins a round, and returns the checks to run: this node's own, and those that others ask it for.
+    pub fn begin_round(&mut self, cluster: &ClusterState) -> Vec<Subject> {
+        for (needs, case) in &mut self.cases {
+            case.is_contradicted = case.is_contradicted_by(*needs, cluster);
+        }
+        let mut due = self.requests(cluster);
+        due.extend(self.cases.iter().map(|(needs, case)| (*needs, &case.flow)));
+        due.into_iter().map(|(needs, flow)| Subject { flow: flow.clone(), needs }).collect()
+    }
+
+    /// Ends a round. A check without a result, because its document could not be read, changes nothing.
+    pub fn end_round(&mut self, now: Moment, cluster: &ClusterState, results: Vec<(Needs, CheckResult)>) {
+        let requested: BTreeSet<Needs> = self.requests(cluster).into_keys().collect();
+        for (needs, result) in results {
+            match &result {
+                CheckResult::Passed => self.testimonies.insert(needs, CheckStage::Passed),
+                CheckResult::Failed(error) => self.testimonies.insert(needs, CheckStage::of(error)),
+                CheckResult::Obsolete => self.testimonies.remove(&needs),
+            };
+            let Some(mut case) = self.cases.remove(&needs) else { continue };
+            let pause = match result {
+                CheckResult::Passed if case.is_from_start => Duration::ZERO,
+                CheckResult::Passed | CheckResult::Obsolete => PASSED_PAUSE,
+                CheckResult::Failed(error) => {
+                    if case.stays_open(now, needs, error, cluster, &self.me) {
+                        self.cases.insert(needs, case);
+                        continue;
+                    }
+                    SHARED_FAILURE_PAUSE
+                }
+            };
+            self.paused.insert(needs, now.after(pause));
+        }
+        self.testimonies.retain(|needs, _| requested.contains(needs));
+    }
+
+    /// What the node publishes.
+    pub fn report(&self) -> SelfCheck {
+        let failure = |(needs, case): (&Needs, &Case)| {
+            Some(Failure {
+                flow: case.flow.clone(),
+                needs: *needs,
+                reason: case.error.clone()?,
+                witnesses: case.witnesses.clone(),
+                is_from_start: case.is_from_start,
+                is_own_fault: case.is_own_fault(),
+            })
+        };
+        let testimony = |(needs, progress): (&Needs, &CheckStage)| Testimony { needs: *needs, progress: *progress };
+        SelfCheck {
+            failures: self.cases.iter().filter_map(failure).collect(),
+            testimonies: self.testimonies.iter().map(testimony).collect(),
+            ..SelfCheck::default()
+        }
+    }
+
+    /// The checks that other nodes ask this one to repeat.
+    fn requests<'c>(&self, cluster: &'c ClusterState) -> BTreeMap<Needs, &'c FlowId> {
+        let failures = cluster.nodes.values().flat_map(|node| &node.value.self_check).flat_map(|it| &it.failures);
+        let asked = failures.filter(|failure| failure.witnesses.contains(&self.me));
+        asked.take(MAX_TESTIMONIES).map(|failure| (failure.needs, &failure.flow)).collect()
+    }
+}
+
+impl Case {
+    fn is_own_fault(&self) -> bool {
+        self.confirmations >= CONFIRMATIONS
+    }
+
+    /// Takes in a failed check. Returns false if the failure turns out to be shared.
+    fn stays_open(&mut self, now: Moment, needs: Needs, error: Reason, cluster: &ClusterState, me: &NodeName) -> bool {
+        // The first words are kept: those of a timeout or a refusal vary, and each change is a write to the store.
+        if self.error.as_ref().is_none_or(|before| CheckStage::of(before) != CheckStage::of(&error)) {
+            (self.error, self.since, self.confirmations, self.is_contradicted) = (Some(error), now, 0, false);
+        }
+        // The verdict outlasts the witnesses. Else a rolling deployment would clear it by replacing them.
+        if self.is_own_fault() {
+            return true;
+        }
+        let is_contradicted = self.is_contradicted_by(needs, cluster);
+        self.confirmations = if self.is_contradicted && is_contradicted { self.confirmations + 1 } else { 0 };
+        if self.is_own_fault() {
+            self.witnesses.clear();
+            return true;
+        }
+        if is_contradicted {
+            return true;
+        }
+        self.witnesses = witnesses(cluster, me, &self.require);
+        let is_awaited = self.testimonies(needs, cluster).count() < self.witnesses.len();
+        is_awaited && now.since(self.since) < WITNESS_TIMEOUT || self.is_contradicted_by(needs, cluster)
+    }
+
+    fn is_contradicted_by(&self, needs: Needs, cluster: &ClusterState) -> bool {
+        let here = self.error.as_ref().map(CheckStage::of);
+        here.is_some_and(|here| self.testimonies(needs, cluster).any(|there| there > here))
+    }
+
+    fn testimonies<'a>(&'a self, needs: Needs, cluster: &'a ClusterState) -> impl Iterator<Item = CheckStage> + 'a {
+        self.witnesses.iter().filter_map(move |witness| {
+            let published = cluster.nodes.get(witness)?.value.self_check.as_ref()?;
+            Some(published.testimonies.iter().find(|it| it.needs == needs)?.progress)
+        })
+    }
+}
+
+/// The two oldest nodes and the newest one that could run the flow, so that both sides of a deployment are asked. Fit
+/// nodes are preferred.
+fn witnesses(cluster: &ClusterState, me: &NodeName, require: &Labels) -> Vec<NodeName> {
+    let mut able: Vec<_> = (cluster.nodes.iter())
+        .filter(|(name, node)| *name != me && node.value.can_witness() && node.value.has_labels(require))
+        .collect();
+    if able.iter().any(|(_, node)| node.value.is_fit()) {
+        able.retain(|(_, node)| node.value.is_fit());
+    }
+    able.sort_by_key(|(_, node)| node.session());
+    if able.len() > 3 {
+        able.drain(2..able.len() - 1);
+    }
+    able.into_iter().map(|(name, _)| name.clone()).collect()
+}

@@ -1,0 +1,189 @@
+use std::{collections::BTreeMap, sync::Arc};
+
+use serde_json::json;
+
+use super::*;
+use crate::{
+    cluster_state::{ClusterState, Stored},
+    id::{Revision, SessionId},
+    moment::Moment,
+    placement::{Policy, preview},
+    record::{Assignment, Flow, Node, Purpose, Why},
+    token::Holder,
+};
+
+fn document(id: &str, variable: &str) -> Document {
+    let sink = json!({ "postgres": { "url": { "env": variable }, "table": "t" } });
+    let flow = json!({ "id": id, "source": { "tcp": { "address": "h:1" } }, "codec": { "lines": {} }, "sink": sink });
+    serde_json::from_value(flow).unwrap()
+}
+
+fn name(node: usize) -> NodeName {
+    NodeName::new(&format!("n{node}")).unwrap()
+}
+
+fn failed(code: Code) -> CheckResult {
+    CheckResult::Failed(Reason::new(code, "no"))
+}
+
+/// Nodes that run a round each second, and see each other's records at once.
+struct Cluster {
+    state: ClusterState,
+    inspectors: Vec<Inspector>,
+    now: Moment,
+}
+
+impl Cluster {
+    fn of(nodes: usize) -> Cluster {
+        let inspectors = (0..nodes).map(|node| Inspector::new(name(node))).collect();
+        let mut cluster = Cluster { state: ClusterState::default(), inspectors, now: Moment(0) };
+        (0..nodes).for_each(|node| cluster.publish(node));
+        cluster
+    }
+
+    fn publish(&mut self, node: usize) {
+        let record = Node {
+            holder: Holder(1),
+            boot: String::new(),
+            home: String::new(),
+            api: String::new(),
+            peer: None,
+            runs_flows: true,
+            labels: BTreeMap::new(),
+            capacity: None,
+            leaving: false,
+            suspected: false,
+            self_check: Some(self.inspectors[node].report()),
+            version: "0.3.0".to_owned(),
+            lease: 1,
+        };
+        self.state.nodes.insert(name(node), Stored::fresh(Arc::new(record), Revision(node as u64 + 1)));
+    }
+
+    fn examine(&mut self, node: usize, document: &Document, is_from_start: bool) -> bool {
+        self.inspectors[node].examine(self.now, Needs::of(document), document, is_from_start)
+    }
+
+    /// Runs rounds in which each check of a node has the result at that node's place.
+    fn run(&mut self, rounds: usize, results: &[CheckResult]) {
+        for _ in 0..rounds {
+            self.now.0 += 1000;
+            for (node, result) in results.iter().enumerate() {
+                let due = self.inspectors[node].begin_round(&self.state);
+                let results = due.into_iter().map(|subject| (subject.needs, result.clone())).collect();
+                self.inspectors[node].end_round(self.now, &self.state, results);
+                self.publish(node);
+            }
+        }
+    }
+
+    fn report(&self, node: usize) -> SelfCheck {
+        self.inspectors[node].report()
+    }
+
+    fn add_flow(&mut self, document: Document, holder: Option<usize>) {
+        let (id, at) = (document.id.clone(), Revision(9));
+        if let Some(node) = holder {
+            let assignment = Assignment::first(name(node), SessionId(node as u64 + 1), 1, Purpose::Run, at, Why::New);
+            self.state.assignments.insert(id.clone(), Stored::fresh(Arc::new(assignment), at));
+        }
+        self.state.flows.insert(id, Stored::fresh(Arc::new(Flow::new(document)), at));
+    }
+
+    fn moves(&self) -> Vec<String> {
+        preview(&self.state, &Policy::default()).moves.iter().map(|it| format!("{} {}", it.flow, it.to)).collect()
+    }
+}
+
+#[test]
+fn a_node_that_alone_fails_a_check_gives_back_those_flows_and_recovers_when_it_passes() {
+    let mut cluster = Cluster::of(2);
+    cluster.add_flow(document("a", "A"), Some(0));
+    cluster.add_flow(document("b", "B"), Some(0));
+    cluster.add_flow(document("c", "B"), Some(1));
+    cluster.examine(0, &document("a", "A"), false);
+    cluster.run(2, &[failed(Code::SinkUnreachable), CheckResult::Passed]);
+    assert!(cluster.report(0).takes_flows(), "one failure beside a witness is not enough");
+    cluster.run(1, &[failed(Code::SinkUnreachable), CheckResult::Passed]);
+    assert!(cluster.report(0).own_fault().is_some());
+    cluster.add_flow(document("d", "B"), None);
+    assert_eq!(cluster.moves(), ["d n1", "a n1"]);
+
+    cluster.run(60, &[failed(Code::SinkUnreachable), failed(Code::SinkUnreachable)]);
+    assert!(cluster.report(0).own_fault().is_some(), "it does not depend on the witness any more");
+    cluster.run(1, &[CheckResult::Passed, CheckResult::Passed]);
+    assert_eq!([cluster.report(0), cluster.report(1)], [SelfCheck::default(), SelfCheck::default()]);
+}
+
+#[test]
+fn a_shared_failure_and_its_end_make_no_node_unfit() {
+    for outage in 1..30 {
+        let mut cluster = Cluster::of(3);
+        for second in 0..40 {
+            (0..3).for_each(|node| _ = cluster.examine(node, &document("a", "A"), false));
+            // The first node notices the end of the outage one round after the others.
+            let result = |lag| if second < outage + lag { failed(Code::SinkUnreachable) } else { CheckResult::Passed };
+            cluster.run(1, &[result(1), result(0), result(0)]);
+            assert!((0..3).all(|node| cluster.report(node).takes_flows()), "second {second} of {outage}");
+        }
+    }
+}
+
+#[test]
+fn a_missing_secret_is_the_nodes_fault_even_while_the_database_is_down() {
+    let mut cluster = Cluster::of(2);
+    cluster.examine(0, &document("a", "A"), true);
+    cluster.run(3, &[failed(Code::SecretMissing), failed(Code::SinkUnreachable)]);
+    assert!(cluster.report(0).own_fault().is_some());
+    cluster.run(3, &[failed(Code::SinkUnreachable), failed(Code::SinkUnreachable)]);
+    assert!(cluster.report(0).takes_flows(), "once it has the secret, the failure is shared");
+}
+
+#[test]
+fn a_new_node_takes_no_flows_until_its_witnesses_have_responded_or_timed_out() {
+    for (results, rounds) in [(vec![failed(Code::SinkRefuses); 2], 1), (vec![failed(Code::SinkRefuses)], 20)] {
+        let mut cluster = Cluster::of(2);
+        cluster.examine(0, &document("a", "A"), true);
+        cluster.run(rounds, &results);
+        assert!(!cluster.report(0).takes_flows());
+        cluster.run(1, &results);
+        assert!(cluster.report(0).takes_flows());
+        assert!(!cluster.examine(0, &document("a", "A"), false), "a shared failure is not checked again at once");
+    }
+}
+
+#[test]
+fn when_every_node_is_unfit_new_flows_still_get_a_node() {
+    let mut cluster = Cluster::of(2);
+    for node in 0..2 {
+        cluster.examine(node, &document("a", &format!("V{node}")), false);
+    }
+    let lacks = |node: usize, needs: Needs| needs == Needs::of(&document("a", &format!("V{node}")));
+    for node in [0, 1].repeat(4) {
+        let due = cluster.inspectors[node].begin_round(&cluster.state);
+        let result =
+            |needs| (needs, if lacks(node, needs) { failed(Code::SecretMissing) } else { CheckResult::Passed });
+        cluster.inspectors[node].end_round(Moment(0), &cluster.state, due.iter().map(|it| result(it.needs)).collect());
+        cluster.publish(node);
+    }
+    assert!((0..2).all(|node| cluster.report(node).own_fault().is_some()));
+    cluster.add_flow(document("b", "B"), None);
+    cluster.add_flow(document("c", "B"), None);
+    assert_eq!(cluster.moves(), ["b n0", "c n1"]);
+}
+
+#[test]
+fn a_node_with_many_faults_gives_back_flows_that_it_has_not_checked() {
+    let mut cluster = Cluster::of(2);
+    let added = (0..100).filter(|n| cluster.examine(0, &document("a", &format!("V{n}")), false)).count();
+    assert_eq!(added, MAX_FAILURES);
+    cluster.run(3, &[failed(Code::SinkUnreachable), CheckResult::Passed]);
+    assert!(cluster.report(0).gives_back(&document("z", "V99")));
+}
+
+#[test]
+fn the_most_common_needs_are_checked_first() {
+    let documents = [document("a", "A"), document("b", "B"), document("b1", "B")];
+    let chosen: Vec<&str> = representatives(documents.iter()).iter().map(|(_, it)| it.id.as_str()).collect();
+    assert_eq!(chosen, ["b1", "a"]);
+}

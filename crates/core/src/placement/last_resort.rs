@@ -1,0 +1,35 @@
+//! A flow that no fit node can take goes to an unfit one. That node may lack only what other flows need, and a failed
+//! check must never leave a cluster without a place for its flows.
+
+use std::collections::BTreeMap;
+
+use super::{
+    input::{Location, PlacementInput, SlotState},
+    plan::{Plan, plan_on_open_nodes},
+    policy::Policy,
+};
+
+/// Adds places on unfit nodes for the flows that `plan` leaves without a node.
+pub(super) fn complete(view: &PlacementInput, mut plan: Plan, policy: &Policy) -> Plan {
+    let has_unfit_nodes = view.nodes.iter().any(|node| node.state == SlotState::Unfit);
+    if !has_unfit_nodes || plan.unplaced.iter().all(|flow| flow.stays.is_some()) {
+        return plan;
+    }
+    let mut rest = view.clone();
+    rest.nodes.iter_mut().filter(|node| node.state == SlotState::Unfit).for_each(|node| node.state = SlotState::Open);
+    // Every other flow is pinned to the node that the plan gives it.
+    let targets: BTreeMap<_, _> = plan.moves.iter().map(|it| (&it.flow, view.node(&it.to))).collect();
+    for flow in &mut rest.flows {
+        let holder = if let Location::On { node, .. } = flow.location { Some(node) } else { None };
+        if let Some(node) = targets.get(&flow.id).copied().flatten().or(holder) {
+            flow.location = Location::MovingTo(node);
+        }
+    }
+    let more = plan_on_open_nodes(&rest, policy);
+    plan.moves.extend(more.moves);
+    plan.unplaced.retain(|flow| flow.stays.is_some());
+    plan.unplaced.extend(more.unplaced);
+    plan.unplaced.sort_by(|one, other| one.flow.cmp(&other.flow));
+    plan.loads.iter_mut().zip(more.loads).for_each(|(load, more)| load.after = more.after);
+    plan
+}
