@@ -32,7 +32,7 @@ const OTHER_CLUSTER_GRACE: Duration = Duration::from_secs(8);
 
 /// What a server has found at its `--join` addresses and at the addresses of other members.
 #[derive(Clone, Default, Debug, PartialEq)]
-pub struct Neighbours {
+pub struct PeerSurvey {
     /// The `--join` addresses that respond for another cluster.
     pub other_clusters: Vec<String>,
     /// The `--join` addresses that reject this server, each with the reason.
@@ -106,11 +106,11 @@ pub(crate) async fn run(core: Arc<Core>) {
 }
 
 impl Core {
-    pub(crate) fn neighbours(&self) -> Neighbours {
+    pub(crate) fn neighbours(&self) -> PeerSurvey {
         let members = self.status().members;
         let state = self.survey.state();
         let unreachable = members.into_iter().filter(|member| member.reachable != Some(true));
-        Neighbours {
+        PeerSurvey {
             other_clusters: state.other_clusters.keys().cloned().collect(),
             rejecting: state.rejecting.clone(),
             unreachable: unreachable

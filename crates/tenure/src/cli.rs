@@ -2,6 +2,7 @@
 //! only, or nothing at all; `verify` also asks the sinks.
 
 mod apply;
+mod backup;
 mod catalog;
 mod check;
 mod client;
@@ -27,6 +28,7 @@ mod token;
 mod top;
 mod up;
 mod verify;
+mod wait;
 mod wording;
 
 use std::process::ExitCode;
@@ -107,8 +109,8 @@ enum Command {
     /// Answer on this machine for a cluster elsewhere, which wants a token.
     #[command(after_help = proxy::EXAMPLES)]
     Proxy(proxy::Proxy),
-    /// Ask the node on this machine whether it lives; for health checks of containers.
-    Health,
+    /// Ask the node on this machine whether it is alive or ready; for health checks of containers.
+    Health(health::Health),
     /// What the planner would do now, with reasons; changes nothing.
     #[command(after_help = plan::EXAMPLES)]
     Plan(plan::Compare),
@@ -177,7 +179,7 @@ fn perform(cli: Cli) -> Result<ExitCode, Failure> {
         Command::Director(director) => director.run(&ask),
         Command::Token(token) => done(token.run()),
         Command::Proxy(proxy) => done(threads()?.block_on(proxy.run(&ask))),
-        Command::Health => done(asking(&ask, async |client| health::run(client).await)),
+        Command::Health(health) => done(asking(&ask, async |client| health.run(client).await)),
         Command::Plan(compare) if compare.is_asked() => done(compare.run(&ask)),
         Command::Plan(_) => done(asking(&ask, async |client| plan::run(client).await)),
         Command::Verify(verify) => done(asking(&ask, async |client| verify.run(client).await)),

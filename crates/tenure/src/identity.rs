@@ -12,7 +12,7 @@ pub mod transport;
 
 use std::{
     sync::{Arc, PoisonError, RwLock},
-    time::Duration,
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use tokio::time::sleep;
@@ -51,6 +51,8 @@ pub struct DerivedKeys {
     pub secrets: Secrets,
     /// How others are called, and call.
     pub ends: Ends,
+    /// When the operator's own certificate expires, in Unix seconds.
+    pub certificate_expires: Option<u64>,
     /// Of the people's own certificates.
     mark: u64,
 }
@@ -89,7 +91,7 @@ impl Identity {
 
     /// For each secret, the key that wraps the keys of sealed secrets.
     pub fn sealing_keys(&self) -> Vec<[u8; 32]> {
-        self.now().secrets.iter().filter_map(|secret| authority::derive(secret, "sealing").ok()).collect()
+        self.now().secrets.sealing_keys()
     }
 
     /// What counts now.
@@ -99,8 +101,15 @@ impl Identity {
 
     /// Takes over what the source says from now on. Connections that are there stay as they are.
     pub async fn follow(self: Arc<Self>, source: SecretSource) {
-        let mut told = String::new();
+        let (mut told, mut warned) = (String::new(), None);
         loop {
+            let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
+            let warning = self.now().certificate_expires.and_then(|at| certificates::expiry_warning(at, now));
+            // The text changes once a day.
+            if let Some(warning) = warning.as_ref().filter(|_| warning != warned) {
+                warn!("{warning}");
+            }
+            warned = warning;
             sleep(LOOK_EVERY).await;
             match source.read().and_then(|secrets| self.change(secrets).map_err(|error| error.to_string())) {
                 Ok(true) => info!("the cluster's secret has changed: {} are taken", self.now().secrets.iter().count()),
@@ -136,6 +145,6 @@ impl DerivedKeys {
         let mark = own.map_or(0, Files::mark);
         let mut ends = authority::ends(node, names, &secrets)?;
         own.map_or(Ok(()), |own| own.change(&mut ends))?;
-        Ok(DerivedKeys { secrets, ends, mark })
+        Ok(DerivedKeys { secrets, ends, certificate_expires: own.and_then(Files::expires), mark })
     }
 }

@@ -134,6 +134,7 @@ fn the_time_of_day_is_read_only_where_the_architecture_says() {
         "crates/connect/src/source/refusal.rs",     // `Retry-After`
         "crates/tenure/src/calendar.rs",            // times for people, and the numbers of downtimes
         "crates/tenure/src/cli/",                   // times for people
+        "crates/tenure/src/identity.rs",            // certificates expire on a day
         "crates/tenure/src/identity/access.rs",     // tokens end on a day
         "crates/tenure/src/runtime/engine.rs",      // a restore's new numbers
     ];

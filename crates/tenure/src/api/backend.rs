@@ -4,7 +4,7 @@
 //! Reading never waits: [`Backend::read_model`] is this node's own. Changing commits to the store, and returns only when
 //! the read model has reached that commit, so that a client that changed something reads it back.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use prometheus_client::registry::Registry;
@@ -23,7 +23,7 @@ use tenure_core::{
 };
 use tokio::sync::watch;
 
-use super::{condition::IfMatch, views::DirectorsView};
+use super::{backup::BackupBackend, condition::IfMatch, readiness::NodeHealth, views::DirectorsView};
 use crate::{identity::Identity, read_model::ReadModel};
 
 /// What the API needs of a server.
@@ -61,7 +61,7 @@ pub trait Backend: Send + Sync + 'static {
     /// What the planner would do now, changing nothing.
     fn plan(&self) -> BoxFuture<'_, Result<PlanPreview, Refusal>>;
 
-    /// True when this node has a session and its cluster state is complete.
+    /// Succeeds when this node has a session, a complete cluster state, and any vote that it is due.
     fn ready(&self) -> Result<(), String>;
 
     /// The node's own counters.
@@ -70,6 +70,11 @@ pub trait Backend: Send + Sync + 'static {
     /// What has to do with the cluster's keys; a backend without any refuses.
     fn catalogs(&self) -> Result<&dyn CatalogBackend, Refusal> {
         Err(Refusal::NotNow("this server keeps no catalogs".to_owned()))
+    }
+
+    /// Export and import; a backend without a store refuses.
+    fn backups(&self) -> Result<&dyn BackupBackend, Refusal> {
+        Err(Refusal::NotNow("this server has no store to export or import".to_owned()))
     }
 }
 
@@ -296,6 +301,8 @@ pub struct DatabaseStatus {
     pub place: String,
     /// How long its last answer took.
     pub answers_in: Duration,
+    /// Its last error, while requests fail.
+    pub error: Option<String>,
     /// The servers that write there.
     pub servers: Vec<String>,
 }
@@ -312,6 +319,12 @@ pub struct Raft {
     pub voters: Vec<String>,
     /// Who only listens.
     pub learners: Vec<String>,
+    /// The members that cannot be reached, by name, each with its address and the error.
+    pub unreachable: BTreeMap<String, String>,
+    /// The addresses behind `--join` that reject this node, each with the error.
+    pub rejecting: BTreeMap<String, String>,
+    /// The addresses behind `--join` that belong to another cluster.
+    pub other_clusters: Vec<String>,
 }
 
 impl Raft {
@@ -362,4 +375,6 @@ pub struct ApiSettings {
     pub directors: watch::Sender<DirectorsView>,
     /// The `ingest` flows that run here.
     pub inlets: Inlets,
+    /// What decides about readiness, apart from the session.
+    pub health: NodeHealth,
 }

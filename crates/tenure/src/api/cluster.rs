@@ -16,8 +16,12 @@ use super::{
 /// The engine, its members, who has the office, the revision, the health.
 #[utoipa::path(get, path = "/v1/cluster", tag = "cluster", operation_id = "read_cluster", responses((status = 200, body = ClusterView)))]
 pub(super) async fn read(State(app): State<Shared>) -> Json<ClusterView> {
+    Json(view(&app).await)
+}
+
+pub(super) async fn view(app: &Shared) -> ClusterView {
     let cluster = app.backend.cluster().await;
-    Json(ClusterView::of(cluster, app.backend.read_model().snapshot().records(), app.backend.me()))
+    ClusterView::of(cluster, &app.backend.read_model().snapshot(), app.backend.me(), app.backend.now())
 }
 
 /// Removes a server that is gone for good, so that it no longer counts for the quorum.

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::atomic::AtomicU64};
 use axum::{
     Json,
     extract::{MatchedPath, Request, State},
-    http::{HeaderMap, Method},
+    http::{HeaderMap, Method, Uri},
     middleware::Next,
     response::Response,
 };
@@ -21,6 +21,7 @@ use super::{
     Shared,
     exposition::exposition,
     problem::{Problem, ProblemView},
+    readiness::ReadyQuery,
     views::CatalogLine,
 };
 
@@ -46,14 +47,12 @@ pub(super) async fn alive() -> Json<Value> {
     Json(json!({ "alive": true }))
 }
 
-/// The node has a session and knows the whole cluster.
-#[utoipa::path(get, path = "/readyz", tag = "health", operation_id = "readyz",
+/// The node has a session, votes if it is due a vote, and can run the cluster's flows.
+#[utoipa::path(get, path = "/readyz", tag = "health", operation_id = "readyz", params(ReadyQuery),
     responses((status = 200), (status = 503, body = ProblemView)))]
-pub(super) async fn ready(State(app): State<Shared>) -> Result<Json<Value>, Problem> {
-    match app.backend.ready() {
-        Ok(()) => Ok(Json(json!({ "ready": true, "node": app.backend.me().as_str() }))),
-        Err(why) => Err(Problem::not_now("not_ready", why)),
-    }
+pub(super) async fn ready(State(app): State<Shared>, uri: Uri) -> Result<Json<Value>, Problem> {
+    app.settings.health.judge(app.backend.ready(), &ReadyQuery::of(&uri))?;
+    Ok(Json(json!({ "ready": true, "node": app.backend.me().as_str() })))
 }
 
 /// Counts each call under the path it was matched by, so that ids do not become labels. Nor do methods that somebody
@@ -77,7 +76,12 @@ pub(super) async fn metrics(State(app): State<Shared>, headers: HeaderMap) -> Re
     let mut own = Registry::with_prefix("tenure");
     own.register("api_calls", "Calls answered", app.calls.0.clone());
     cluster_state(&app, &mut own);
+    nodes(&app, &mut own);
     catalogs(&app, &mut own);
+    let cluster = super::cluster::view(&app).await;
+    let complaints: Gauge = Gauge::default();
+    complaints.set(cluster.complaints.len() as i64);
+    own.register("cluster_complaints", "Problems that `tenure cluster status` reports", complaints);
     exposition(&headers, &[app.backend.registry(), &own])
 }
 
@@ -107,6 +111,20 @@ fn cluster_state(app: &Shared, registry: &mut Registry) {
     );
     let coordinator = snapshot.records().has_office(app.backend.me());
     registry.register("coordinator", "1 if this node has the office", single(i64::from(coordinator)));
+}
+
+/// What nodes publish about their own health.
+fn nodes(app: &Shared, registry: &mut Registry) {
+    let [unfit, expiry] = [(); 2].map(|()| Family::<[(&str, String); 1], Gauge>::default());
+    for (name, node) in &app.backend.read_model().snapshot().records().nodes {
+        let (Some(self_check), label) = (&node.value.self_check, [("node", name.to_string())]) else { continue };
+        unfit.get_or_create(&label).set(i64::from(self_check.own_fault().is_some()));
+        if let Some(expires) = self_check.certificate_expires {
+            expiry.get_or_create(&label).set(expires as i64);
+        }
+    }
+    registry.register("node_unfit", "1 if the node cannot run flows that other nodes can", unfit);
+    registry.register("certificate_expiry_timestamp_seconds", "When the node's --tls-cert or --tls-ca expires", expiry);
 }
 
 /// What the reader of each catalog said last. Any server answers it alike.

@@ -5,10 +5,12 @@ mod access;
 mod bulk;
 mod catalogs;
 mod cluster;
+mod complaints;
 mod dashboard;
 pub mod condition;
 mod connections;
 pub mod backend;
+pub mod backup;
 pub mod director;
 pub mod dps;
 mod exposition;
@@ -25,6 +27,7 @@ mod nodes;
 pub mod openapi;
 pub mod problem;
 pub mod proxy;
+pub mod readiness;
 pub mod relay;
 mod request;
 pub mod stopping;
@@ -54,6 +57,7 @@ use health::Calls;
 use idempotency::Answers;
 use listener::{Listener, Way};
 use problem::Problem;
+use readiness::NodeHealth;
 use relay::Relay;
 
 /// The longest body of a call, in bytes.
@@ -91,8 +95,8 @@ pub async fn serve(listener: TcpListener, front: impl Future<Output = Front>, se
     let identity = settings.identity.clone().filter(|_| !settings.loopback_only);
     let listener = Listener::on(listener, settings.stop_within, identity)?;
     let behind = Arc::new(OnceLock::new());
-    let waiting =
-        Router::new().fallback(answer).layer(middleware::from_fn(guard::hears_out)).with_state(Arc::clone(&behind));
+    let state = (Arc::clone(&behind), settings.health.clone());
+    let waiting = Router::new().fallback(answer).layer(middleware::from_fn(guard::hears_out)).with_state(state);
     let found = async {
         let router = match front.await {
             Front::Server(backend) => router(backend, settings),
@@ -107,14 +111,11 @@ pub async fn serve(listener: TcpListener, front: impl Future<Output = Front>, se
     }
 }
 
-async fn answer(State(behind): State<Arc<OnceLock<Router>>>, request: Request) -> Response {
+async fn answer(State((behind, node)): State<(Arc<OnceLock<Router>>, NodeHealth)>, request: Request) -> Response {
     match behind.get() {
         Some(router) => router.clone().oneshot(request).await.unwrap_or_else(|never| match never {}),
         None if request.uri().path() == "/healthz" => health::alive().await.into_response(),
-        None => {
-            let detail = "this node is not in a cluster yet; its log says whom it waits for";
-            Problem::not_now("not_ready", detail).into_response()
-        }
+        None => node.not_in_a_cluster().into_response(),
     }
 }
 
@@ -164,6 +165,9 @@ fn documented() -> OpenApiRouter<Shared> {
         .routes(routes!(cluster::read))
         .routes(routes!(cluster::remove))
         .routes(routes!(cluster::rekey))
+        .routes(routes!(backup::export))
+        .routes(routes!(backup::import))
+        .routes(routes!(backup::acknowledge))
         .routes(routes!(cluster::plan))
         .routes(routes!(locate::locate))
         .routes(routes!(stream::events))

@@ -61,7 +61,8 @@ async fn say(
 }
 
 async fn page(app: &Shared) -> NodePage {
-    let raft = app.backend.cluster().await.raft.unwrap_or_default();
+    let cluster = app.backend.cluster().await;
+    let raft = cluster.raft.clone().unwrap_or_default();
     let now = app.backend.now();
     let snapshot = app.backend.read_model().snapshot();
     let records = snapshot.records();
@@ -90,16 +91,13 @@ async fn page(app: &Shared) -> NodePage {
             node.state = "silent".to_owned();
         }
     }
-    let lost_voters = raft.voters.iter().filter_map(|voter| NodeName::new(voter).ok());
-    let lost_voters = lost_voters.filter(|voter| !records.nodes.contains_key(voter));
-    let nobody = |name: NodeName| (name.to_string(), DeadNodeView::new(&name, None, BTreeMap::new()));
-    let mut dead: BTreeMap<String, DeadNodeView> = lost_voters.map(nobody).collect();
-    dead.extend(snapshot.dead(now).map(|(name, node)| {
-        (name.to_string(), DeadNodeView::new(name, Some(now.since(node.at)), node.record.labels.clone()))
-    }));
-    NodePage {
-        revision: snapshot.revision().0,
-        nodes: nodes.into_values().collect(),
-        dead: dead.into_values().collect(),
+    let mut dead = DeadNodeView::all(&cluster, &snapshot, app.backend.me(), now);
+    // Without a quorum a dead voter keeps its session, and is listed with that.
+    for node in nodes.values_mut().filter(|node| node.session.is_some()) {
+        if let Some(at) = dead.iter().position(|dead| dead.name == node.name) {
+            dead.remove(at);
+            node.state = if node.state == "live" { "silent".to_owned() } else { node.state.clone() };
+        }
     }
+    NodePage { revision: snapshot.revision().0, nodes: nodes.into_values().collect(), dead }
 }

@@ -28,6 +28,7 @@ use super::{
     exposition::exposition,
     guard, health, openapi,
     problem::{PERHAPS, Problem},
+    readiness::{NodeHealth, ReadyQuery},
     request, unknown_path,
     views::{FlowView, LocateView},
 };
@@ -93,12 +94,13 @@ impl Relay {
 
 /// The API of a worker.
 pub fn router(relay: Relay, settings: &ApiSettings) -> Router {
+    let node = settings.health.clone();
     Router::new()
         .merge(dashboard::router())
         .route("/v1/{*rest}", any(forward))
         .route("/v1/directors", director::known(settings))
         .route("/healthz", get(health::alive))
-        .route("/readyz", get(ready))
+        .route("/readyz", get(move |relay, uri| ready(relay, uri, node.clone())))
         .route("/metrics", get(metrics))
         .route("/openapi.json", get(openapi::answer))
         .fallback(unknown_path)
@@ -109,10 +111,10 @@ pub fn router(relay: Relay, settings: &ApiSettings) -> Router {
         .merge(super::ingest::between_nodes(settings))
 }
 
-async fn ready(State(relay): State<Arc<Relay>>) -> Response {
-    match (relay.ready)() {
+async fn ready(State(relay): State<Arc<Relay>>, uri: Uri, node: NodeHealth) -> Response {
+    match node.judge((relay.ready)(), &ReadyQuery::of(&uri)) {
         Ok(()) => Json(json!({ "ready": true, "node": relay.name.as_str(), "relays": true })).into_response(),
-        Err(why) => Problem::new(StatusCode::SERVICE_UNAVAILABLE, "not_ready", why).into_response(),
+        Err(problem) => problem.into_response(),
     }
 }
 

@@ -513,6 +513,11 @@ async fn the_manual_names_no_metric_that_is_not_there() {
     let catalog = r#"{"document": {"catalog": "c", "from": {"exec": {"name": "x"}}, "flow": {}}}"#;
     let stored = |at| tenure_core::cluster_state::Stored::fresh(serde_json::from_str(catalog).unwrap(), at);
     backend.write(|at| Fact::Catalog("c".parse().unwrap(), Some(stored(at))));
+    let mut node = backend.read_model().snapshot().records().nodes.values().next().unwrap().value.as_ref().clone();
+    node.self_check =
+        Some(tenure_core::fitness::SelfCheck { certificate_expires: Some(u64::MAX), ..Default::default() });
+    let node = |at| tenure_core::cluster_state::Stored::fresh(Arc::new(node), at);
+    backend.write(|at| Fact::Node("checked".parse().unwrap(), Some(node(at))));
     let body = axum::body::to_bytes(send(&router, "GET", "/metrics", "").await.into_body(), usize::MAX).await.unwrap();
     let mut known = String::from_utf8(body.to_vec()).unwrap();
     encode(&mut known, &Metrics::default().registry()).unwrap();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Subcommand;
 use serde_json::json;
 
-use super::{client::Client, failure::Failure, format::Format, show};
+use super::{backup, client::Client, failure::Failure, format::Format, show};
 use crate::api::views::{ClusterView, MemberGoneView, NodePage, RekeyView};
 
 /// What to look at or to do.
@@ -13,6 +13,8 @@ use crate::api::views::{ClusterView, MemberGoneView, NodePage, RekeyView};
 pub(super) enum ClusterCommand {
     /// The store, the coordinator, the health.
     Status,
+    /// Wait until the cluster is healthy, no flow is moving and all flows run; for deployment scripts.
+    Wait(super::wait::Wait),
     /// Who keeps the store, who votes, who runs flows.
     Members,
     /// Remove a server that is gone for good; it no longer counts for the quorum.
@@ -26,15 +28,25 @@ pub(super) enum ClusterCommand {
         #[arg(long)]
         force: bool,
     },
+    /// Export all flows and catalogs, with their suspensions, checkpoints, transfers and sealed secrets.
+    Export(backup::Export),
+    /// Create the flows and catalogs of an export; existing ones are never replaced.
+    Import(backup::Import),
+    /// Clear the complaint that the store's database has lost flows or catalogs.
+    Acknowledge,
 }
 
 impl ClusterCommand {
     pub(super) async fn run(&self, client: &Client) -> Result<(), Failure> {
         match self {
             ClusterCommand::Status => status(client).await,
+            ClusterCommand::Wait(wait) => wait.run(client).await,
             ClusterCommand::Members => members(client).await,
             ClusterCommand::Remove { name } => remove(client, name).await,
             ClusterCommand::Rekey { force } => rekey(client, *force).await,
+            ClusterCommand::Export(export) => export.run(client).await,
+            ClusterCommand::Import(import) => import.run(client).await,
+            ClusterCommand::Acknowledge => backup::acknowledge(client).await,
         }
     }
 }
@@ -79,8 +91,17 @@ async fn status(client: &Client) -> Result<(), Failure> {
     }
     if let Some(database) = cluster.database {
         let took = Duration::from_micros(database.answers_in_us).as_secs_f64() * 1000.0;
-        facts.push(("database", format!("{}, answers in {took:.1} ms", database.place)));
+        let state = match database.error {
+            Some(error) => format!("fails: {error}"),
+            None if cluster.quorum => format!("answers in {took:.1} ms"),
+            None => "unavailable".to_owned(),
+        };
+        facts.push(("database", format!("{}, {state}", database.place)));
         facts.push(("servers", database.servers.join(" ")));
+    }
+    if !cluster.dead_nodes.is_empty() {
+        let dead = cluster.dead_nodes.iter().map(|node| format!("{} {}", node.name, super::node::dead_for(node)));
+        facts.push(("dead nodes", dead.map(|line| line.trim_end().to_owned()).collect::<Vec<_>>().join(", ")));
     }
     if cluster.keys_in_clear {
         facts.push((

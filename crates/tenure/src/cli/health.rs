@@ -1,20 +1,35 @@
-//! `tenure health`: whether the node answers, for containers whose image has no curl.
+//! `tenure health`: the health check for containers whose image has no curl.
 
 use std::time::Duration;
 
+use clap::Args;
 use reqwest::Method;
 
 use super::{client::Client, failure::Failure, show};
 
-/// Who does not answer within this is frozen.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// A node that does not respond within this time is frozen.
+const TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) async fn run(client: &Client) -> Result<(), Failure> {
-    let asked = client.send(client.request(Method::GET, &["healthz"], &[]).timeout(PATIENCE)).await;
-    // Docker knows 0 and 1 alone.
-    asked.map_err(|failure| match failure {
-        Failure::Unavailable(why) => Failure::Failed(why),
-        other => other,
-    })?;
-    show::line("the node answers")
+/// What to check.
+#[derive(Args)]
+pub(super) struct Health {
+    /// Fail until the node has been ready, and while it cannot run flows that other nodes can. A later outage of the
+    /// store does not fail it. For platforms with only one check, such as Amazon ECS.
+    #[arg(long)]
+    ready: bool,
+}
+
+impl Health {
+    pub(super) async fn run(&self, client: &Client) -> Result<(), Failure> {
+        let (request, success) = match self.ready {
+            true => (client.request(Method::GET, &["readyz"], &[("once", "true".to_owned())]), "the node is ready"),
+            false => (client.request(Method::GET, &["healthz"], &[]), "the node answers"),
+        };
+        // Docker knows only the exit codes 0 and 1.
+        client.send(request.timeout(TIMEOUT)).await.map_err(|failure| match failure {
+            Failure::Unavailable(why) => Failure::Failed(why),
+            other => other,
+        })?;
+        show::line(success)
+    }
 }

@@ -73,7 +73,7 @@ mod tests {
         let page = page().unwrap();
         for told in [
             ".SS \"tenure flow move \\-\\-to <NODE> <ID>...\"",
-            ".SS \"tenure health\"",
+            ".SS \"tenure health [OPTIONS]\"",
             "\\fB\\-\\-bootstrap\\-expect\\fR \\fI<N>\\fR",
             "TENURE_BOOTSTRAP_EXPECT",
             "tenure demo \\-\\-seconds 30",

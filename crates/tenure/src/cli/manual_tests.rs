@@ -20,6 +20,7 @@ const PAGES: &[&str] = &[
     "docs/backup.md",
     "docs/catalog.md",
     "docs/dataspace.md",
+    "docs/deployments.md",
     "docs/directors.md",
     "docs/failover.md",
     "docs/hosts.md",

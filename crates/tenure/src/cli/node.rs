@@ -11,7 +11,7 @@ use super::{
     format::Format,
     show,
 };
-use crate::api::views::{CordonView, NodePage, NodeView, PlanView};
+use crate::api::views::{CordonView, DeadNodeView, NodePage, NodeView, PlanView};
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
@@ -90,11 +90,22 @@ async fn ls(client: &Client) -> Result<(), Failure> {
             Cell::new(busy(node)),
         ]);
     }
+    for node in page.dead.iter().filter(|dead| page.nodes.iter().all(|node| node.name != dead.name)) {
+        let state = Cell::new(format!("dead {}", dead_for(node)).trim_end()).fg(Color::Red);
+        let rest = ["-", "0", "0", "-", "-", &show::labels(&node.labels), "-"].map(Cell::new);
+        table.add_row([Cell::new(&node.name), state].into_iter().chain(rest));
+    }
     show::print(&table)
+}
+
+/// Such as `for 3m`. Empty if the server does not know.
+pub(super) fn dead_for(node: &DeadNodeView) -> String {
+    node.for_ms.map(|ms| format!("for {}", show::span(Duration::from_millis(ms)))).unwrap_or_default()
 }
 
 fn state(node: &NodeView) -> Cell {
     match (&node.cordon, node.state.as_str()) {
+        (_, "live") if node.unfit.is_some() => Cell::new("unfit").fg(Color::Red),
         (Some(cordon), "live") => Cell::new(cordon).fg(Color::Yellow),
         (Some(cordon), state) => Cell::new(format!("{state}, {cordon}")).fg(Color::Yellow),
         (None, "live") => Cell::new("live").fg(Color::Green),
@@ -122,7 +133,7 @@ async fn show_one(client: &Client, name: &str) -> Result<(), Failure> {
     }
     show::facts(&[
         ("name", node.name.clone()),
-        ("state", node.state.clone()),
+        ("state", node.unfit.as_ref().map_or_else(|| node.state.clone(), |why| format!("{}, but {why}", node.state))),
         ("cordon", show::or_dash(node.cordon.clone())),
         ("role", show::or_dash(node.role.clone())),
         ("offices", offices(&node)),

@@ -25,8 +25,24 @@ use rustls::{
     version::TLS13,
 };
 use tenure_connect::pem;
+use x509_cert::{Certificate, der::Decode as _};
 
 use super::authority::{Broken, Ends, MEMBERS, PEER};
+
+const DAY_SECONDS: u64 = 24 * 3600;
+/// A certificate is reported so many days before it expires.
+const WARNING_DAYS: u64 = 14;
+
+/// What to say about a certificate that expires at that time, if it is soon. Both times are in Unix seconds.
+pub fn expiry_warning(expires: u64, now: u64) -> Option<String> {
+    let when = match expires.checked_sub(now).map(|left| left / DAY_SECONDS) {
+        None => "has expired".to_owned(),
+        Some(0) => "expires within a day".to_owned(),
+        Some(days @ ..WARNING_DAYS) => format!("expires in less than {} days", days + 1),
+        Some(_) => return None,
+    };
+    Some(format!("the certificate of --tls-cert or --tls-ca {when}; replace the file, which is read without a restart"))
+}
 
 /// Where they are, in PEM.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -47,6 +63,16 @@ impl Files {
             fs::read(file).unwrap_or_default().hash(&mut hasher);
         }
         hasher.finish()
+    }
+
+    /// When the first certificate of the node's chain expires, or the last of the trusted authorities, in Unix seconds.
+    pub(super) fn expires(&self) -> Option<u64> {
+        let ends = |file: &PathBuf| {
+            let all = pem::certificates("", &file.display().to_string()).unwrap_or_default().into_iter();
+            let all = all.filter_map(|der| Certificate::from_der(&der).ok());
+            all.map(|it| it.tbs_certificate.validity.not_after.to_unix_duration().as_secs())
+        };
+        ends(&self.cert).chain(self.ca.as_ref().and_then(|ca| ends(ca).max())).min()
     }
 
     /// What a node shows and trusts with them.

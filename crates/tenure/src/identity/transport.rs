@@ -210,7 +210,12 @@ mod tests {
             .with_client_auth_cert(vec![foreign.cert.der().clone()], key.into())
             .unwrap();
         let ends = Ends { client: Arc::new(client), ..ours.ends.clone() };
-        let known = RwLock::new(Arc::new(DerivedKeys { secrets: ours.secrets.clone(), ends, mark: 0 }));
+        let known = RwLock::new(Arc::new(DerivedKeys {
+            secrets: ours.secrets.clone(),
+            ends,
+            mark: 0,
+            certificate_expires: None,
+        }));
         let stranger = Identity {
             own: None,
             node: "n".to_owned(),

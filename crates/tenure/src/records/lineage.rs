@@ -11,7 +11,7 @@ const MAX: u64 = i64::MAX as u64;
 /// Writes the cluster's own facts, unless they are there: its random name, and the lineage that it begins with.
 pub fn found(id: String, lineage: u64) -> Txn {
     let key: Key = keys::CLUSTER.into();
-    Txn::new().guard(Guard::Absent(key.clone())).put(key, encode(&ClusterRecord { id, lineage }))
+    Txn::new().guard(Guard::Absent(key.clone())).put(key, encode(&ClusterRecord { id, lineage, loss: None }))
 }
 
 /// Sees to it that every owner from now on has a greater lineage than that. To be called again if it
@@ -56,7 +56,7 @@ mod tests {
         let store = Memory::new();
         let outgrow = |lineage| super::outgrow(&store, lineage).now_or_never().unwrap();
         assert!(outgrow(7).is_err(), "there is no cluster");
-        let founded = ClusterRecord { id: "c".to_owned(), lineage: 100 };
+        let founded = ClusterRecord { id: "c".to_owned(), lineage: 100, loss: None };
         let txn = Txn::new().put(keys::CLUSTER, encode(&founded));
         assert!(matches!(store.commit(txn).now_or_never(), Some(Committed::Done(_))));
         let now = || decode::<ClusterRecord>(&store.state().get(keys::CLUSTER).unwrap().value).unwrap();

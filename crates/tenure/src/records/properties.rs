@@ -90,7 +90,7 @@ prop_compose! {
         (runs_flows, leaving, suspected, lease) in (any::<bool>(), any::<bool>(), any::<bool>(), any::<u64>()),
     ) -> Node {
         let [boot, home, api, version] = <[String; 4]>::try_from(texts).unwrap();
-        Node { holder: Holder(holder), boot, home, api, peer, runs_flows, labels, capacity, leaving, suspected, version, lease }
+        Node { holder: Holder(holder), boot, home, api, peer, runs_flows, labels, capacity, leaving, suspected, version, lease, self_check: None }
     }
 }
 

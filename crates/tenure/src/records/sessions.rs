@@ -1,10 +1,11 @@
 //! Opening, marking and ending a node's session.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use tenure_core::{
-    cluster_state::ClusterState,
+    cluster_state::{ClusterState, Stored},
     failure_detector::Incarnation,
+    fitness::SelfCheck,
     id::{NodeName, SessionId},
     record::Node,
 };
@@ -105,6 +106,13 @@ pub async fn mark_leaving(
     let txn =
         Txn::new().guard(Guard::CreatedAt(key.clone(), Revision(session.0))).put_leased(key, encode(&node), lease);
     store.commit(txn).await
+}
+
+/// Puts the results of a node's checks into its record, if that is still as it was seen.
+pub fn put_self_check(name: &NodeName, seen: &Stored<Arc<Node>>, self_check: Option<SelfCheck>) -> Txn {
+    let (key, record) = (keys::node(name), Node { self_check, ..Node::clone(&seen.value) });
+    let unchanged = Guard::Unchanged(key.clone(), store_revision(seen.modified));
+    Txn::new().guard(unchanged).put_leased(key, encode(&record), LeaseId(record.lease))
 }
 
 /// Says in a node's record whether its process seems gone; none if it says so already, or that life is over. Its

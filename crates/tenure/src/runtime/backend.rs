@@ -1,5 +1,6 @@
 //! What the API asks of a server, answered from the read model and the store.
 
+mod backup;
 mod catalogs;
 mod transfers;
 
@@ -19,7 +20,6 @@ use tenure_core::{
     placement::plan::can_have,
     record::{Cordon, Flow},
     release::unread,
-    session::Standing,
     transfer::ID_PREFIX,
 };
 use tenure_store::{Store, TXN_BYTES_MAX, Txn};
@@ -30,13 +30,14 @@ use super::{
     engine::Engine,
     lister::Lister,
     node::NodeHandle,
-    preview,
+    preview, standing,
 };
 use crate::{
     api::{
         backend::{
             ApplyEffect, ApplyOutcome, Backend, CatalogBackend, ClusterStatus, FlowChange, PlanPreview, Refusal,
         },
+        backup::BackupBackend,
         condition::IfMatch,
     },
     read_model::{ClusterSnapshot, ReadModel},
@@ -162,14 +163,10 @@ impl Backend for ServerBackend {
     }
 
     fn ready(&self) -> Result<(), String> {
-        let status = *self.node.status().borrow();
-        if !self.read_model.snapshot().is_complete() {
-            return Err("the cluster's state is not read completely yet".to_owned());
-        }
-        match status.standing {
-            Standing::Live => Ok(()),
-            Standing::Doubtful => Err("the store has not confirmed this node's session lately".to_owned()),
-            Standing::Lost => Err("this node has no session".to_owned()),
+        standing::check(&self.node, &self.engine)?;
+        match self.read_model.snapshot().is_complete() {
+            true => Ok(()),
+            false => Err("the cluster's state is not read completely yet".to_owned()),
         }
     }
 
@@ -178,6 +175,10 @@ impl Backend for ServerBackend {
     }
 
     fn catalogs(&self) -> Result<&dyn CatalogBackend, Refusal> {
+        Ok(self)
+    }
+
+    fn backups(&self) -> Result<&dyn BackupBackend, Refusal> {
         Ok(self)
     }
 }

@@ -2,8 +2,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tenure_core::flow::Spec;
-use tracing::{error, info};
+use futures_util::future::{join, join_all};
+use tenure_core::{catalog::CatalogDocument, flow::Spec};
+use tracing::{error, info, warn};
 
 use super::backend::ServerBackend;
 use crate::{
@@ -20,37 +21,52 @@ pub(super) async fn apply(server: Arc<ServerBackend>, all: Gathered) {
     while server.ready().is_err() {
         server.world.sleep(Duration::from_millis(100)).await;
     }
-    if !all.found.is_empty() {
-        flows(&server, all.found.into_iter().map(|found| found.spec).collect()).await;
-    }
-    for found in all.catalogs {
-        while let Err(refusal) = server.apply_catalog(found.document.clone()).await {
-            if !passes(&refusal) {
-                error!(catalog = %found.document.catalog, %refusal, "a catalog of --flows was not applied");
-                break;
+    // A document that waits for an older node to leave must not hold up the others.
+    let catalogs = join_all(all.catalogs.into_iter().map(|found| catalog(&server, found.document)));
+    let left = flows(&server, all.found.into_iter().map(|found| found.spec).collect(), false).await;
+    join(flows(&server, left, true), catalogs).await;
+}
+
+async fn catalog(server: &ServerBackend, document: CatalogDocument) {
+    let (catalog, mut has_warned) = (&document.catalog, false);
+    while let Err(refusal) = server.apply_catalog(document.clone()).await {
+        if matches!(refusal, Refusal::OlderNode(_)) {
+            if !std::mem::replace(&mut has_warned, true) {
+                warn!(%catalog, %refusal, "a catalog of --flows will be applied when the older nodes have left");
             }
-            server.world.sleep(AGAIN).await;
+        } else if !passes(&refusal) {
+            return error!(%catalog, %refusal, "a catalog of --flows was not applied");
         }
+        server.world.sleep(AGAIN).await;
     }
 }
 
-async fn flows(server: &ServerBackend, mut left: Vec<Spec>) {
-    loop {
+/// Applies flows. Those that an older node cannot read are retried if `awaits_older_nodes`, and else returned.
+async fn flows(server: &ServerBackend, mut left: Vec<Spec>, awaits_older_nodes: bool) -> Vec<Spec> {
+    let mut postponed = Vec::new();
+    while !left.is_empty() {
         let outcomes = server.apply(left.clone(), IfMatch::default()).await;
         let mut again = Vec::new();
         for (spec, outcome) in left.into_iter().zip(outcomes) {
             match outcome.result {
                 Ok(_) => (),
+                Err(Refusal::OlderNode(_)) if awaits_older_nodes => again.push(spec),
+                Err(refusal @ Refusal::OlderNode(_)) => {
+                    warn!(flow = %spec.id, %refusal, "a flow of --flows will be applied when the older nodes have left");
+                    postponed.push(spec);
+                }
                 Err(refusal) if passes(&refusal) => again.push(spec),
                 Err(refusal) => error!(flow = %outcome.flow, %refusal, "a flow of --flows was not applied"),
             }
         }
-        if again.is_empty() {
-            return info!("the flows of --flows are applied");
-        }
         left = again;
-        server.world.sleep(AGAIN).await;
+        if !left.is_empty() {
+            server.world.sleep(AGAIN).await;
+        } else if postponed.is_empty() {
+            info!("the flows of --flows are applied");
+        }
     }
+    postponed
 }
 
 /// True if the same call may succeed later.

@@ -53,14 +53,16 @@ impl Leaving {
     /// Asks the store; if it does not answer, nobody can be counted on.
     async fn heirs(&self) -> Successors {
         let asked = self.store.read(vec![keys::NODES.into(), keys::CORDONS.into()]);
-        let Some(Ok(snapshot)) = self.world().within(HEIRS_PATIENCE, asked).await else { return Successors::default() };
+        let timeout = self.store.scale_timeout(HEIRS_PATIENCE);
+        let Some(Ok(snapshot)) = self.world().within(timeout, asked).await else { return Successors::default() };
         let mut cluster_state = ClusterState::default();
         snapshot.entries.iter().filter_map(decode_watch::fact).for_each(|fact| cluster_state.absorb(fact));
         let is_there = |node: &Node| !node.leaving && !node.suspected;
+        let takes_flows = |node: &Node| node.runs_flows && node.is_fit();
         let others = || cluster_state.nodes.iter().filter(|(name, node)| **name != self.me && is_there(&node.value));
         Successors {
             server: others().any(|(_, node)| node.value.peer.is_some()),
-            holder: others().any(|(name, node)| node.value.runs_flows && cluster_state.cordon(name).is_none()),
+            holder: others().any(|(name, node)| takes_flows(&node.value) && cluster_state.cordon(name).is_none()),
         }
     }
 

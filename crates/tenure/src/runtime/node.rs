@@ -7,6 +7,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use tenure_connect::world::World;
 use tenure_core::{
+    fitness::SelfCheck,
     flow::{Reason, Spec, reason::Code},
     grant::{Grant, Validity},
     id::{FlowId, NodeName, Revision, SessionId},
@@ -76,6 +77,8 @@ pub struct NodeParts {
     pub to_node: mpsc::UnboundedSender<Input>,
     /// Where reports go.
     pub reporter: Reporter,
+    /// The results of its checks, if it runs any. It opens no session before it has the first ones.
+    pub self_check: Option<watch::Receiver<Option<SelfCheck>>>,
 }
 
 /// A running node, from outside.
@@ -144,6 +147,7 @@ pub fn start(parts: NodeParts) -> NodeHandle {
         letters,
         inbox,
         reporter: parts.reporter,
+        self_check: parts.self_check,
         validity: Validity::default(),
         pulse,
         lease: None,
@@ -167,6 +171,7 @@ struct Shell {
     letters: mpsc::UnboundedSender<FlowWrite>,
     inbox: inbox::Handle,
     reporter: Reporter,
+    self_check: Option<watch::Receiver<Option<SelfCheck>>>,
     validity: Validity,
     pulse: Watchdog,
     lease: Option<LeaseId>,
@@ -308,12 +313,19 @@ impl Shell {
         if !self.data_path_lives() {
             return self.tell(Input::SessionFailed);
         }
-        let (store, name, record, ttl) =
+        let (store, name, mut record, ttl) =
             (Arc::clone(&self.store), self.name.clone(), self.record.clone(), self.timing.ttl);
         let (to_node, patience) = (self.to_node.clone(), self.timing.ttl);
-        let lease_slot = self.inbox.lease.clone();
+        let (lease_slot, self_check) = (self.inbox.lease.clone(), self.self_check.clone());
         let world: Arc<dyn World> = self.world.clone();
         self.world.spawn(Box::pin(async move {
+            if let Some(mut results) = self_check {
+                drop(world.within(patience, results.wait_for(Option::is_some)).await);
+                record.self_check = results.borrow().clone();
+                if record.self_check.is_none() {
+                    return drop(to_node.send(Input::SessionFailed));
+                }
+            }
             let sent = world.now();
             let opened = world.within(patience, sessions::open(&*store, &name, &record, ttl)).await;
             let input = match opened {
@@ -364,14 +376,16 @@ impl Shell {
     }
 
     fn mark_leaving(&self, session: SessionId) {
-        let (store, name, record) = (Arc::clone(&self.store), self.name.clone(), self.record.clone());
+        let self_check = self.self_check.as_ref().and_then(|results| results.borrow().clone());
+        let (store, name) = (Arc::clone(&self.store), self.name.clone());
+        let record = Node { self_check, ..self.record.clone() };
         let Some(lease) = *self.inbox.lease.borrow() else { return };
         let status = self.status.subscribe();
         let world: Arc<dyn World> = self.world.clone();
         self.world.spawn(Box::pin(async move {
             while status.borrow().session == Some(session) {
                 let marking = sessions::mark_leaving(&*store, &name, session, &record, lease);
-                let marked = world.within(Duration::from_secs(3), marking).await;
+                let marked = world.within(store.scale_timeout(Duration::from_secs(3)), marking).await;
                 if let Some(Committed::Done(_) | Committed::Refused(_)) = marked {
                     return;
                 }
@@ -386,7 +400,7 @@ impl Shell {
         let world: Arc<dyn World> = self.world.clone();
         self.world.spawn(Box::pin(async move {
             if let Some(lease) = lease {
-                match world.within(Duration::from_secs(2), store.revoke(lease)).await {
+                match world.within(store.scale_timeout(Duration::from_secs(2)), store.revoke(lease)).await {
                     Some(Committed::Done(_) | Committed::Refused(_)) => (),
                     Some(Committed::Unavailable(_) | Committed::Unknown(_)) | None => {
                         warn!(
@@ -406,7 +420,8 @@ impl Shell {
         let (store, letters, to_node) = (Arc::clone(&self.store), self.letters.clone(), self.to_node.clone());
         let world: Arc<dyn World> = self.world.clone();
         self.world.spawn(Box::pin(async move {
-            let raised = world.within(LINEAGE_PATIENCE, lineage::outgrow(&*store, stored.lineage)).await;
+            let timeout = store.scale_timeout(LINEAGE_PATIENCE);
+            let raised = world.within(timeout, lineage::outgrow(&*store, stored.lineage)).await;
             match raised.unwrap_or_else(|| Err(Unavailable { why: "the store did not answer".to_owned() })) {
                 Ok(()) => drop(letters.send(letter)),
                 Err(Unavailable { why }) => {

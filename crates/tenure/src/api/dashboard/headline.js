@@ -33,7 +33,7 @@ function saying(worst, affected, wanted) {
 
 function below(counts, running, wanted) {
   if (!cluster.flows.length) return "Describe a feed, then: tenure apply -f feeds.yaml";
-  const others = counts.needs_you && counts.retrying ? `, ${number(counts.retrying)} retrying without you` : "";
+  const others = counts.needs_you && counts.retrying ? `, ${number(counts.retrying)} retrying` : "";
   return running < wanted && `${number(running)} of ${number(wanted)} run${others}.`;
 }
 

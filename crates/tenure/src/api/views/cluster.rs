@@ -1,13 +1,18 @@
 //! The cluster as a whole: its store, and what the planner would do.
 
-use std::collections::BTreeSet;
-
 use serde::{Deserialize, Serialize};
-use tenure_core::{cluster_state::ClusterState, id::NodeName};
+use tenure_core::{id::NodeName, moment::Moment};
 use utoipa::ToSchema;
 
-use super::{ComparisonView, ReasonView};
-use crate::api::backend::{ClusterStatus, PlanPreview};
+use super::{ComparisonView, DeadNodeView, ReasonView};
+use crate::{
+    api::{
+        backend::{ClusterStatus, PlanPreview},
+        complaints,
+    },
+    calendar::Calendar,
+    read_model::ClusterSnapshot,
+};
 
 /// The state of the store and of the office.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
@@ -33,6 +38,12 @@ pub struct ClusterView {
     pub health: String,
     /// What is missing, if something is.
     pub complaints: Vec<String>,
+    /// True if no complaint is a reason to hold up a deployment. An expiring certificate is none, for example.
+    #[serde(default)]
+    pub stable: bool,
+    /// The nodes that died within the last hour and have not come back, and voters that are not there.
+    #[serde(default)]
+    pub dead_nodes: Vec<DeadNodeView>,
     /// The node that answered.
     pub answered_by: String,
     /// True if the keys of sealed secrets lie unprotected in the store, because there is no `TENURE_SECRET`.
@@ -61,6 +72,9 @@ pub struct DatabaseView {
     pub place: String,
     /// How long its last answer took, in microseconds.
     pub answers_in_us: u64,
+    /// Its last error, while requests fail.
+    #[serde(default)]
+    pub error: Option<String>,
     /// The servers that write there.
     pub servers: Vec<String>,
 }
@@ -120,33 +134,14 @@ pub struct UnplacedView {
 }
 
 impl ClusterView {
-    pub(in crate::api) fn of(cluster: ClusterStatus, records: &ClusterState, me: &NodeName) -> ClusterView {
-        let coordinator = records.office.as_ref().map(|office| &office.value.node);
-        let mut complaints = Vec::new();
-        let led = cluster.raft.as_ref().is_none_or(|raft| raft.leader.is_some());
-        match (cluster.quorum, led) {
-            (true, _) => (),
-            (false, _) if cluster.database.is_some() => complaints.push(
-                "the database of the store does not answer: flows go on, and nothing can be changed until it does"
-                    .to_owned(),
-            ),
-            (false, true) => {
-                complaints.push("no quorum: nothing can be changed until more servers are back".to_owned())
-            }
-            (false, false) => complaints.push(
-                "no leader: nothing can be changed until one is elected, which takes about a second if a quorum is up"
-                    .to_owned(),
-            ),
-        }
-        if !cluster.quorum && cluster.database.is_none() {
-            let lost =
-                "if most servers are lost for good, disks and all, start one that is left with --force-new-cluster";
-            complaints.push(lost.to_owned());
-        }
-        if coordinator.is_none() {
-            complaints.push("no coordinator: flows of lost nodes are not placed until one is elected".to_owned());
-        }
-        complaints.extend(cluster.raft.as_ref().and_then(|raft| gone_voters(raft, cluster.quorum, records)));
+    pub(in crate::api) fn of(cluster: ClusterStatus, snapshot: &ClusterSnapshot, me: &NodeName, now: Moment) -> Self {
+        let records = snapshot.records();
+        let dead_nodes = DeadNodeView::all(&cluster, snapshot, me, now);
+        let is_alive = |node: &&NodeName| dead_nodes.iter().all(|dead| dead.name != node.as_str());
+        let coordinator = records.office.as_ref().map(|office| &office.value.node).filter(is_alive);
+        let mut complaints = complaints::failures(&cluster, records, me, coordinator.is_some());
+        let stable = complaints.is_empty();
+        complaints.extend(complaints::warnings(&cluster, records, Calendar::new(now).unix_ms(now) / 1000));
         let health = match (cluster.quorum, complaints.is_empty()) {
             (false, _) => "no_quorum",
             (true, false) => "degraded",
@@ -168,30 +163,18 @@ impl ClusterView {
             database: cluster.database.map(|database| DatabaseView {
                 place: database.place,
                 answers_in_us: u64::try_from(database.answers_in.as_micros()).unwrap_or(u64::MAX),
+                error: database.error,
                 servers: database.servers,
             }),
             revision: cluster.revision.0,
             quorum: cluster.quorum,
             health: health.to_owned(),
             complaints,
+            stable,
+            dead_nodes,
             answered_by: me.to_string(),
         }
     }
-}
-
-/// Says which voters have no live session, and how many more the quorum can spare.
-fn gone_voters(raft: &crate::api::backend::Raft, quorum: bool, records: &ClusterState) -> Option<String> {
-    let live: BTreeSet<&str> = records.nodes.keys().map(NodeName::as_str).collect();
-    let gone: Vec<&str> = raft.voters.iter().map(String::as_str).filter(|voter| !live.contains(voter)).collect();
-    let said = match gone.as_slice() {
-        [] => return None,
-        [one] => format!("voter {one} is gone"),
-        several => format!("voters {} are gone", several.join(", ")),
-    };
-    let voters = raft.voters.len();
-    let spare = (voters - gone.len()).saturating_sub(voters / 2 + 1);
-    // Without a quorum, writes have stopped already.
-    Some(if quorum { format!("{said}; {spare} more may be lost before writes stop") } else { said })
 }
 
 impl From<PlanPreview> for PlanView {

@@ -1,14 +1,20 @@
 //! Nodes.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 use tenure_core::{
     cluster_state::Stored,
     id::NodeName,
+    moment::Moment,
     record::{Cordon, Node},
 };
 use utoipa::ToSchema;
+
+use crate::{
+    api::{backend::ClusterStatus, complaints::dead_voters, readiness::own_fault},
+    read_model::ClusterSnapshot,
+};
 
 /// All nodes, as of one revision.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
@@ -65,6 +71,9 @@ pub struct NodeView {
     pub state: String,
     /// `cordoned` or `draining`, if an operator said so.
     pub cordon: Option<String>,
+    /// Why the node is unfit, if it cannot run flows that other nodes can.
+    #[serde(default)]
+    pub unfit: Option<String>,
     /// Its labels.
     pub labels: BTreeMap<String, String>,
     /// The most weight it takes; null means no limit.
@@ -92,8 +101,19 @@ pub(in crate::api) fn cordon_word(cordon: Cordon) -> &'static str {
 }
 
 impl DeadNodeView {
-    pub(in crate::api) fn new(name: &NodeName, since: Option<Duration>, labels: BTreeMap<String, String>) -> Self {
-        DeadNodeView { name: name.to_string(), for_ms: since.map(|since| since.as_millis() as u64), labels }
+    /// All of them, in the order of their names.
+    pub(in crate::api) fn all(
+        cluster: &ClusterStatus,
+        snapshot: &ClusterSnapshot,
+        me: &NodeName,
+        now: Moment,
+    ) -> Vec<DeadNodeView> {
+        let voters = cluster.raft.iter().flat_map(|raft| dead_voters(raft, cluster.quorum, snapshot.records(), me));
+        let mut all: BTreeMap<&str, _> = voters.map(|name| (name, (None, BTreeMap::new()))).collect();
+        for (name, node) in snapshot.dead(now) {
+            all.insert(name.as_str(), (Some(now.since(node.at).as_millis() as u64), node.record.labels.clone()));
+        }
+        all.into_iter().map(|(name, (for_ms, labels))| DeadNodeView { name: name.to_owned(), for_ms, labels }).collect()
     }
 }
 
@@ -114,6 +134,7 @@ impl NodeView {
             raft_leader: false,
             state: "gone".to_owned(),
             cordon: None,
+            unfit: None,
             labels: BTreeMap::new(),
             capacity: None,
             version: None,
@@ -139,6 +160,7 @@ impl NodeView {
                 _ => "live",
             }
             .to_owned(),
+            unfit: node.self_check.as_ref().and_then(|it| it.own_fault()).map(own_fault),
             labels: node.labels.clone(),
             capacity: node.capacity,
             version: Some(node.version.clone()),

@@ -10,14 +10,15 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use tenure_core::session::Timing;
+use tenure_core::{moment::Moment, session::Timing};
 use tenure_store::TimeoutScale;
 use tenure_store_embedded::{Probed, Transport, probe};
 use tenure_store_journal::{ServerLease, driver::Driver, lease_tags};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 use tracing::Level;
 
 use super::waiting::WaitReporter;
+use crate::runtime::clock;
 
 /// Servers that are gone delay a start by at most this.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -41,7 +42,7 @@ pub(super) async fn wait_until_accepted(
                     Observation { server, tags, probed }
                 });
                 let observations = join_all(probes).await;
-                let now = Instant::now();
+                let now = clock::now();
                 rejections.update(observations, now);
                 let Some(reason) = rejections.reason_to_wait(now, timing.ttl) else { return };
                 reason
@@ -68,13 +69,13 @@ struct Rejection {
     why: String,
     tags: BTreeSet<u64>,
     /// When a renewal was last seen, or else the first rejection.
-    since: Instant,
+    since: Moment,
     /// Whether a renewal has been seen. Otherwise the rows may be stale, and the address another process's by now.
     is_renewing: bool,
 }
 
 impl Rejections {
-    fn update(&mut self, observations: Vec<Observation>, now: Instant) {
+    fn update(&mut self, observations: Vec<Observation>, now: Moment) {
         let mut before = std::mem::take(&mut self.0);
         for Observation { server, tags, probed } in observations {
             let earlier = before.remove(&server).map(|earlier| match tags.is_subset(&earlier.tags) {
@@ -93,8 +94,8 @@ impl Rejections {
     }
 
     /// Rows that have not changed for a session's `ttl` are stale, and do not block.
-    fn reason_to_wait(&self, now: Instant, ttl: Duration) -> Option<String> {
-        let current = self.0.iter().filter(|(_, rejection)| now - rejection.since < ttl);
+    fn reason_to_wait(&self, now: Moment, ttl: Duration) -> Option<String> {
+        let current = self.0.iter().filter(|(_, rejection)| now.since(rejection.since) < ttl);
         let (ServerLease { addr, name }, Rejection { why, is_renewing, .. }) =
             current.min_by_key(|(_, rejection)| !rejection.is_renewing)?;
         Some(match is_renewing {
@@ -116,9 +117,9 @@ mod tests {
 
     /// Whether the start waits after each observation: its second, the tag of the lease row, and the probe's result.
     fn waits<const N: usize>(steps: [(u64, u64, Probed); N]) -> [bool; N] {
-        let (begin, mut rejections) = (Instant::now(), Rejections::default());
+        let (begin, mut rejections) = (clock::now(), Rejections::default());
         steps.map(|(second, tag, probed)| {
-            let now = begin + Duration::from_secs(second);
+            let now = begin.after(Duration::from_secs(second));
             let server = ServerLease { addr: "old:7071".to_owned(), name: "old".to_owned() };
             rejections.update(vec![Observation { server, tags: BTreeSet::from([tag]), probed }], now);
             rejections.reason_to_wait(now, Duration::from_secs(5)).is_some()

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use tenure_core::moment::Moment;
 use tenure_store_embedded::WaitHook;
-use tokio::time::Instant;
 use tracing::Level;
 
-use crate::runtime::stderr;
+use crate::runtime::{clock, stderr};
 
 /// A reason that has not changed is logged again at this interval.
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
@@ -16,7 +16,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(30);
 pub(super) struct WaitReporter {
     hook: WaitHook,
     last: String,
-    logged_at: Option<Instant>,
+    logged_at: Option<Moment>,
 }
 
 impl WaitReporter {
@@ -25,9 +25,9 @@ impl WaitReporter {
     }
 
     pub(super) fn report(&mut self, level: Level, reason: &str) {
-        if self.last != reason || self.logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+        if self.last != reason || self.logged_at.is_none_or(|at| clock::now().since(at) >= LOG_INTERVAL) {
             stderr::say(level, format_args!("{reason}"));
-            self.logged_at = Some(Instant::now());
+            self.logged_at = Some(clock::now());
         }
         self.hook.report(reason, &mut self.last);
     }

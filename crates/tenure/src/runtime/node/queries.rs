@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use tenure_core::{
     cluster_state::{Fact, Stored},
+    fitness::may_be_local,
     id::{FlowId, Revision},
     mirror::WatchEvent,
     moment::Moment,
@@ -28,6 +29,16 @@ impl NodeHandle {
                 .collect()
         });
         held.await.unwrap_or_default()
+    }
+
+    /// The orders of the flows that fail with an error that may be this node's fault.
+    pub async fn failing_orders(&self) -> Vec<Arc<InboxOrder>> {
+        let failing = self.query(|Shell { machine, .. }| {
+            let flows = machine.flows().iter();
+            let failing = flows.filter(|(_, local)| local.reason.as_ref().is_some_and(|it| may_be_local(it.code)));
+            failing.filter_map(|(flow, _)| machine.held(flow)).collect()
+        });
+        failing.await.unwrap_or_default()
     }
 
     /// A read model of that one flow, if the node holds it.

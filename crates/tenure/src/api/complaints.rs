@@ -1,0 +1,122 @@
+//! What `tenure cluster status` reports as wrong.
+
+use std::collections::BTreeMap;
+
+use tenure_core::{cluster_state::ClusterState, fitness::SelfCheck, id::NodeName, record::Loss};
+
+use super::{
+    backend::{ClusterStatus, Raft},
+    readiness::own_fault,
+};
+use crate::identity::certificates;
+
+/// So many nodes are named for one kind of problem.
+const MAX_NAMED_NODES: usize = 5;
+
+/// The problems that should hold up a deployment.
+pub(super) fn failures(
+    cluster: &ClusterStatus,
+    records: &ClusterState,
+    me: &NodeName,
+    has_coordinator: bool,
+) -> Vec<String> {
+    let mut all = if cluster.quorum { Vec::new() } else { without_quorum(cluster) };
+    if !has_coordinator {
+        all.push("no coordinator: flows of lost nodes are not placed until one is elected".to_owned());
+    }
+    if let Some(raft) = &cluster.raft {
+        all.extend(gone_voters(raft, cluster.quorum, records, me));
+        // A learner without a session has been replaced, and is forgotten after an hour.
+        let matters = |name: &String| raft.voters.contains(name) || records.nodes.keys().any(|it| it.as_str() == name);
+        let unreachable = raft.unreachable.iter().filter(|(name, _)| matters(name));
+        all.extend(unreachable.map(|(name, why)| format!("cannot reach {name} at {why}")));
+    }
+
+    // This node's own record is out of date while the store takes no writes.
+    let own = cluster.raft.iter().filter_map(|raft| Some((me, raft.other_clusters.first()?)));
+    let published = self_checks(records).filter_map(|(name, it)| Some((name, it.other_cluster.as_ref()?)));
+    let met: BTreeMap<&NodeName, &String> = published.chain(own).collect();
+    all.extend(met.first_key_value().map(|(name, address)| {
+        format!(
+            "node {name} has found another cluster at {address}, behind its --join, and is not ready; compare the flows \
+             of both clusters, then stop the servers of one and delete their data"
+        )
+    }));
+    let faults =
+        self_checks(records).filter_map(|(name, it)| Some(format!("node {name} {}", own_fault(it.own_fault()?))));
+    all.extend(limited(faults));
+    all
+}
+
+/// The problems that a person should see, but that a deployment does not make worse. `now` is in Unix seconds.
+pub(super) fn warnings(cluster: &ClusterStatus, records: &ClusterState, now: u64) -> Vec<String> {
+    let mut all = Vec::from_iter(records.cluster.as_ref().and_then(|it| it.value.loss).map(lost));
+    let rejecting = cluster.raft.iter().flat_map(|raft| &raft.rejecting);
+    all.extend(limited(
+        rejecting.map(|(address, why)| format!("{address}, behind --join, rejects this cluster: {why}")),
+    ));
+    all.extend(limited(self_checks(records).filter_map(|(name, it)| {
+        Some(format!("node {name}: {}", certificates::expiry_warning(it.certificate_expires?, now)?))
+    })));
+    all
+}
+
+/// The voters without a session. No session ends without a quorum, so then only the network counts.
+pub(super) fn dead_voters<'r>(raft: &'r Raft, quorum: bool, records: &ClusterState, me: &NodeName) -> Vec<&'r str> {
+    let has_session = |voter: &str| records.nodes.keys().any(|node| node.as_str() == voter);
+    let is_dead = |voter: &&str| if quorum { !has_session(voter) } else { raft.unreachable.contains_key(*voter) };
+    raft.voters.iter().map(String::as_str).filter(|voter| *voter != me.as_str()).filter(is_dead).collect()
+}
+
+fn self_checks(records: &ClusterState) -> impl Iterator<Item = (&NodeName, &SelfCheck)> {
+    records.nodes.iter().filter_map(|(name, node)| Some((name, node.value.self_check.as_ref()?)))
+}
+
+fn limited(complaints: impl Iterator<Item = String>) -> Vec<String> {
+    let mut all: Vec<String> = complaints.collect();
+    let rest = all.split_off(all.len().min(MAX_NAMED_NODES));
+    all.extend((!rest.is_empty()).then(|| format!("and the same for {} more", rest.len())));
+    all
+}
+
+fn without_quorum(cluster: &ClusterStatus) -> Vec<String> {
+    const EFFECT: &str = "nothing can be changed, and the flows of dead nodes cannot move";
+    if let Some(database) = &cluster.database {
+        let error = database.error.as_deref().unwrap_or("it does not answer, or has just lost data");
+        return vec![format!("the store's database is unavailable: {error}; running flows go on, but {EFFECT}")];
+    }
+    let is_majority_lost = |raft: &Raft| {
+        raft.voters.iter().filter(|voter| raft.unreachable.contains_key(*voter)).count() * 2 >= raft.voters.len()
+    };
+    if cluster.raft.as_ref().is_some_and(|raft| raft.leader.is_none() && !is_majority_lost(raft)) {
+        return vec![format!("no leader: {EFFECT} until one is elected, which takes about a second if a quorum is up")];
+    }
+    vec![
+        format!("no quorum: {EFFECT} until more servers are back"),
+        "if most servers are lost for good, disks and all, start one that is left with --force-new-cluster".to_owned(),
+    ]
+}
+
+/// Says which voters are gone, and how many more the quorum can spare.
+fn gone_voters(raft: &Raft, quorum: bool, records: &ClusterState, me: &NodeName) -> Option<String> {
+    let gone = dead_voters(raft, quorum, records, me);
+    let said = match gone.as_slice() {
+        [] => return None,
+        [one] => format!("voter {one} is gone"),
+        several => format!("voters {} are gone", several.join(", ")),
+    };
+    let voters = raft.voters.len();
+    let spare = (voters - gone.len()).saturating_sub(voters / 2 + 1);
+    // Without a quorum, writes have stopped already.
+    Some(if quorum { format!("{said}; {spare} more may be lost before writes stop") } else { said })
+}
+
+fn lost(Loss { flows, catalogs, is_restored }: Loss) -> String {
+    let count = |number, noun| format!("{number} {noun}{}", if number == 1 { "" } else { "s" });
+    let what = format!("{} and {}", count(flows, "flow"), count(catalogs, "catalog"));
+    let (event, remedy) = match is_restored {
+        true => (format!("was emptied and lost {what}, which the servers have written back"), "find out why"),
+        false => (format!("has lost {what}, or recent changes to them"), "apply or import them again"),
+    };
+    format!("the store's database {event}; {remedy}, then run `tenure cluster acknowledge`")
+}

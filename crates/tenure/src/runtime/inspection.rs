@@ -1,0 +1,209 @@
+//! Runs the checks of [`tenure_core::fitness`], and publishes their results in the node's record.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use futures_util::future::join_all;
+use tenure_connect::{connectors::Connectors, world::World};
+use tenure_core::{
+    cluster_state::ClusterState,
+    fitness::{CheckResult, Inspector, Needs, SelfCheck, Subject, representatives},
+    flow::{Document, Reason, reason::Code},
+    id::{FlowId, NodeName},
+    mirror::{Absorb as _, Mirror},
+    moment::Moment,
+    record::{Desired, Flow, InboxOrder, Node},
+};
+use tenure_store::Store;
+use tokio::sync::watch;
+use tracing::{debug, error, info};
+
+use super::{
+    calls,
+    critical_task::{self, Process},
+    node::NodeHandle,
+    watcher::Watcher,
+};
+use crate::{
+    api::backend::Refusal,
+    records::{decode, decode_watch, keys, sessions},
+};
+
+/// The pause between two rounds of checks.
+const ROUND_INTERVAL: Duration = Duration::from_millis(500);
+/// The same while no check is open. Such a round only looks for flows that fail.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+/// The pause before the store is asked again at the start.
+const START_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// A flow's record is read again after this time, in case it was changed or removed.
+const DOCUMENT_MAX_AGE: Duration = Duration::from_secs(5);
+/// A new node checks the flows of so many other nodes.
+const SAMPLED_NODES: usize = 3;
+
+/// What a node's checks need.
+pub struct FitnessChecks {
+    /// The node's name.
+    pub me: NodeName,
+    /// Its record, as it opens its sessions.
+    pub record: Node,
+    /// The data path's threads, since checks use connectors.
+    pub world: Arc<dyn Process>,
+    /// The coordination store.
+    pub store: Arc<dyn Store>,
+    /// The node's connectors.
+    pub connectors: Connectors,
+    /// The node.
+    pub node: NodeHandle,
+    /// Adds what the process knows about its health apart from flows.
+    pub complete: Box<dyn Fn(SelfCheck) -> SelfCheck + Send + Sync>,
+    /// The latest results. None until the checks at the start are done.
+    pub results: watch::Sender<Option<SelfCheck>>,
+}
+
+struct Rounds {
+    parts: FitnessChecks,
+    inspector: Inspector,
+    /// The documents of the flows that are being checked, and when each was read. None if a flow should not run.
+    documents: BTreeMap<FlowId, (Moment, Option<Document>)>,
+}
+
+impl FitnessChecks {
+    /// Starts the checks, which run for as long as the process lives.
+    pub fn start(self) {
+        let (world, nodes) = (Arc::clone(&self.world), watch::Sender::<Mirror<ClusterState>>::default());
+        let (store, prefixes) = (Arc::clone(&self.store), vec![keys::NODES.into()]);
+        let mut watcher = Watcher::new("the nodes' checks", world.clone(), store, prefixes, self.node.committed());
+        let known = nodes.subscribe();
+        critical_task::spawn(&world, "the watch of the nodes' checks", async move {
+            loop {
+                let events = watcher.next().await.into_iter().filter_map(decode_watch::watch_event);
+                nodes.send_modify(|mirror| events.for_each(|event| mirror.hear(event)));
+            }
+        });
+        let rounds = Rounds { inspector: Inspector::new(self.me.clone()), parts: self, documents: BTreeMap::new() };
+        critical_task::spawn(&world, "the node's checks", rounds.run(known));
+    }
+}
+
+impl Rounds {
+    async fn run(mut self, nodes: watch::Receiver<Mirror<ClusterState>>) {
+        let world: Arc<dyn World> = self.parts.world.clone();
+        let first = loop {
+            match self.sample_the_cluster().await {
+                Ok(cluster) => break cluster,
+                Err(refusal) => debug!(%refusal, "cannot read the flows to check at the start; retrying"),
+            }
+            world.sleep(START_RETRY_INTERVAL).await;
+        };
+        self.round(|| first.clone()).await;
+        loop {
+            let is_idle = self.inspector.report() == SelfCheck::default();
+            world.sleep(if is_idle { IDLE_INTERVAL } else { ROUND_INTERVAL }).await;
+            if nodes.borrow().at().is_none() {
+                continue;
+            }
+            let failing = self.parts.node.failing_orders().await;
+            self.examine(&failing, false);
+            self.round(|| nodes.borrow().latest().clone()).await;
+            let cluster = nodes.borrow().latest().clone();
+            self.publish(&cluster).await;
+        }
+    }
+
+    /// Chooses the checks at the start from the flows that the oldest nodes run. Returns the nodes' records.
+    async fn sample_the_cluster(&mut self) -> Result<ClusterState, Refusal> {
+        let FitnessChecks { me, record, world, store, .. } = &self.parts;
+        let mut cluster = ClusterState::default();
+        if !record.runs_flows {
+            return Ok(cluster);
+        }
+        let nodes = calls::read_all(&**world, &**store, vec![keys::NODES.into()]).await?;
+        nodes.entries.iter().filter_map(decode_watch::fact).for_each(|fact| cluster.absorb(fact));
+        let mut peers: Vec<_> =
+            cluster.nodes.iter().filter(|(name, node)| *name != me && node.value.can_witness()).collect();
+        peers.sort_by_key(|(_, node)| (!node.value.is_fit(), node.value.labels != record.labels, node.session()));
+        let inboxes: Vec<_> = peers.iter().take(SAMPLED_NODES).map(|(name, _)| keys::inbox(name)).collect();
+        if !inboxes.is_empty() {
+            let entries = calls::read_all(&**world, &**store, inboxes).await?.entries;
+            let orders = entries.iter().filter_map(|entry| decode::<InboxOrder>(&entry.value).ok());
+            let could_get =
+                |flow: &Flow| flow.desired == Desired::Run && record.has_labels(&flow.document.placement.require);
+            let orders: Vec<_> = orders.filter(|order| could_get(&order.flow)).map(Arc::new).collect();
+            self.examine(&orders, true);
+        }
+        Ok(cluster)
+    }
+
+    fn examine(&mut self, orders: &[Arc<InboxOrder>], is_from_start: bool) {
+        let now = self.parts.world.now();
+        for (needs, document) in representatives(orders.iter().map(|order| &order.flow.document)) {
+            if self.inspector.examine(now, needs, document, is_from_start) {
+                self.documents.insert(document.id.clone(), (now, Some(document.clone())));
+            }
+        }
+    }
+
+    async fn round(&mut self, cluster: impl Fn() -> ClusterState) {
+        let subjects = self.inspector.begin_round(&cluster());
+        self.read_documents(&subjects).await;
+        let results = join_all(subjects.iter().map(|subject| self.check(subject))).await;
+        self.inspector.end_round(self.parts.world.now(), &cluster(), results.into_iter().flatten().collect());
+
+        let report = (self.parts.complete)(self.inspector.report());
+        let fault = report.own_fault().cloned();
+        let before = self.parts.results.send_replace(Some(report));
+        match (before.as_ref().and_then(SelfCheck::own_fault), fault) {
+            (None, Some(failure)) => error!(
+                flow = %failure.flow, reason = %failure.reason,
+                "this node cannot run a flow that other nodes can; it is not ready, and gives back such flows"
+            ),
+            (Some(_), None) => info!("this node's checks pass again; it takes flows"),
+            _ => (),
+        }
+    }
+
+    /// While the store is unavailable, the documents that were read earlier are used.
+    async fn read_documents(&mut self, subjects: &[Subject]) {
+        let (world, store) = (&*self.parts.world, &*self.parts.store);
+        self.documents.retain(|flow, _| subjects.iter().any(|subject| subject.flow == *flow));
+        let is_current =
+            |flow| self.documents.get(flow).is_some_and(|(at, _)| world.now().since(*at) < DOCUMENT_MAX_AGE);
+        let stale: Vec<&FlowId> =
+            subjects.iter().map(|subject| &subject.flow).filter(|flow| !is_current(*flow)).collect();
+        if stale.is_empty() {
+            return;
+        }
+        let Ok(read) = calls::read_all(world, store, stale.iter().map(|flow| keys::flow(flow)).collect()).await else {
+            return;
+        };
+        for flow in stale {
+            let record = calls::record::<Flow>(&read, keys::flow(flow)).ok().flatten().map(|it| it.value);
+            let document = record.filter(|record| record.desired == Desired::Run).map(|record| record.document);
+            self.documents.insert(flow.clone(), (world.now(), document));
+        }
+    }
+
+    async fn check(&self, Subject { flow, needs }: &Subject) -> Option<(Needs, CheckResult)> {
+        let document = self.documents.get(flow)?.1.clone().filter(|document| Needs::of(document) == *needs);
+        let Some(spec) = document.and_then(|document| document.check().ok()) else {
+            return Some((*needs, CheckResult::Obsolete));
+        };
+        let world: &dyn World = &*self.parts.world;
+        let timed_out = || Reason::new(Code::SinkUnreachable, format!("no response within {CHECK_TIMEOUT:?}"));
+        let checked = world.within(CHECK_TIMEOUT, self.parts.connectors.check(Arc::new(spec))).await;
+        Some((
+            *needs,
+            checked.unwrap_or_else(|| Err(timed_out())).map_or_else(CheckResult::Failed, |()| CheckResult::Passed),
+        ))
+    }
+
+    /// Writes the results into the node's record if they differ from it. A failed write is repeated in the next round.
+    async fn publish(&self, cluster: &ClusterState) {
+        let FitnessChecks { me, record, world, store, results, .. } = &self.parts;
+        let self_check = results.borrow().clone();
+        let own = cluster.nodes.get(me).filter(|node| node.value.holder == record.holder);
+        if let Some(own) = own.filter(|own| own.value.self_check != self_check) {
+            drop(calls::commit(&**world, &**store, sessions::put_self_check(me, own, self_check)).await);
+        }
+    }
+}

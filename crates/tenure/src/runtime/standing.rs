@@ -1,0 +1,19 @@
+//! Whether a node is a full member of its cluster, which is the part of readiness that does not concern flows.
+
+use tenure_core::session::Standing;
+
+use super::{engine::Engine, node::NodeHandle};
+
+/// Succeeds if the node has a live session and any vote that it is due, and has met no other cluster.
+pub(super) fn check(node: &NodeHandle, engine: &Engine) -> Result<(), String> {
+    if let Some(address) = engine.other_cluster() {
+        return Err(format!("{address}, behind --join, belongs to another cluster; see `tenure cluster status`"));
+    }
+    let standing = node.status().borrow().standing;
+    let why = match standing {
+        Standing::Live => return engine.vote_pending().map_or(Ok(()), Err),
+        Standing::Doubtful => "the store has not confirmed this node's session lately",
+        Standing::Lost => "this node has no session",
+    };
+    Err(engine.last_error().map_or_else(|| why.to_owned(), |error| format!("{why}: {error}")))
+}
