@@ -11,6 +11,7 @@ mod credentials;
 mod files;
 #[cfg(feature = "mongodb")]
 mod mongodb;
+mod operator;
 mod readiness;
 mod rolling;
 mod status;

@@ -1,1 +1,160 @@
-//! To be written.
+//! A node is ready when the one that it replaces may stop. Its own faults make it unready, and shared ones do not.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use rustix::process::Signal;
+use serde_json::json;
+use tenure_fleet::feeds::FeedPlan;
+use tenure_testbed::server::Postgres;
+use tokio::{
+    io::copy_bidirectional,
+    net::{TcpListener, TcpStream},
+    sync::watch,
+    time::{Instant, sleep},
+};
+
+use super::operator::{run, set_variable, shows, stalls, why_not_ready};
+use crate::support::cluster::{Bed, CALM, PATIENCE, until};
+
+const FEEDS: usize = 12;
+
+/// One node's route to the sink. It is open while the returned value is true.
+async fn own_route(bed: &mut Bed, node: usize, is_open: bool) -> watch::Sender<bool> {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let (port, own_port) = (bed.postgres.port(), listener.local_addr().expect("an address").port());
+    let url = bed.url.replace(&format!(":{port}/"), &format!(":{own_port}/"));
+    set_variable(bed, node, "PG_URL", Some(&url));
+    let (route, state) = watch::channel(is_open);
+    tokio::spawn(async move {
+        while let Ok((mut client, _)) = listener.accept().await {
+            let mut state = state.clone();
+            tokio::spawn(async move {
+                let Ok(mut server) = TcpStream::connect(("127.0.0.1", port)).await else { return };
+                tokio::select! {
+                    biased;
+                    _ = state.wait_for(|is_open| !is_open) => (),
+                    _ = copy_bidirectional(&mut client, &mut server) => (),
+                }
+            });
+        }
+    });
+    route
+}
+
+async fn running(nodes: usize) -> Bed {
+    let mut bed = Bed::new(1, nodes - 1, &FeedPlan::new(FEEDS)).await;
+    bed.run_feeds(0..FEEDS).await;
+    bed
+}
+
+async fn assert_balanced(mut bed: Bed) {
+    bed.even().await;
+    let all = bed.all_feeds();
+    bed.close(&all).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_node_without_the_sinks_variable_takes_no_feed_and_is_named() {
+    let mut bed = running(2).await;
+    let (since, new) = (bed.server.now(), bed.plan("worker"));
+    set_variable(&mut bed, new, "PG_URL", None);
+    bed.fleet.start(new).expect("the process starts");
+    stalls(&bed, new, "although other nodes can").await;
+    let status = shows(&bed, 0, "cluster status", "node n3 cannot run").await;
+    assert!(status.contains("PG_URL"), "{status}");
+    shows(&bed, 0, "node ls", "unfit").await;
+    assert_eq!(bed.fleet.api(0).metric("tenure_node_unfit").await.expect("metrics"), Some(1.0));
+    let (code, output) = run(&bed, 0, "cluster wait --timeout 0s");
+    assert!(code == 1 && output.contains("node n3 cannot run"), "exit code {code}: {output}");
+    sleep(CALM).await;
+    assert_eq!(bed.left_since(since), BTreeSet::new(), "these feeds lost their reader");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_loses_its_route_to_the_sink_gives_its_feeds_back_until_it_is_repaired() {
+    let mut bed = running(2).await;
+    let node = bed.plan("worker");
+    let route = own_route(&mut bed, node, true).await;
+    bed.start(node).await;
+    bed.even().await;
+
+    route.send_replace(false);
+    shows(&bed, 0, "cluster status", "node n3 cannot run").await;
+    let api = bed.api();
+    let run_elsewhere = || async {
+        let flows = api.flows().await.expect("the flows");
+        flows.values().all(|flow| flow.state == "running" && flow.node.as_deref() != Some("n3"))
+    };
+    until("all flows run on the other nodes", PATIENCE, run_elsewhere).await;
+    stalls(&bed, node, "although other nodes can").await;
+    assert_eq!(run(&bed, node, "health --ready").0, 1);
+
+    route.send_replace(true);
+    bed.fleet.ready(node, PATIENCE).await.expect("the node is ready again");
+    assert_balanced(bed).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_database_or_upstream_that_fails_for_all_nodes_moves_nothing() {
+    let mut bed = running(3).await;
+    // Port 1 of the loopback address: no upstream listens there.
+    let mut dead = bed.document(0);
+    (dead["id"], dead["source"]["tcp"]["address"]) = (json!("dead"), json!("127.0.0.1:1"));
+    bed.api().put(&dead).await.expect("the flow is applied");
+    let api = bed.api();
+    until("it is placed", PATIENCE, || async { api.flow("dead").await.is_ok_and(|it| it["node"].is_string()) }).await;
+    let holders = async || -> Vec<_> { api.flows().await.expect("flows").into_values().map(|it| it.node).collect() };
+    let before = holders().await;
+
+    bed.postgres.stop();
+    shows(&bed, 0, "flow ls", "sink_unreachable").await;
+    // Longer than it takes to find a node's own fault.
+    let start = Instant::now();
+    while start.elapsed() < 3 * CALM {
+        for node in bed.fleet.all() {
+            let why = why_not_ready(&bed, node).await.unwrap_or_default();
+            assert!(!why.contains("flow"), "{why}");
+        }
+        sleep(Duration::from_millis(100)).await;
+    }
+    bed.postgres.start_again();
+    let (code, output) = run(&bed, 0, "cluster wait --allow-down 1 --timeout 90s");
+    assert!(code == 0 && output.contains("3 nodes, 12 of 13 flows running"), "exit code {code}: {output}");
+    assert_eq!(holders().await, before);
+
+    let (code, output) = run(&bed, 0, "cluster wait --timeout 0s");
+    assert!(code == 1 && output.contains("such as dead"), "exit code {code}: {output}");
+    let (code, output) = run(&bed, 0, "cluster wait --nodes 4 --timeout 0s");
+    assert!(code == 1 && output.contains("3 of 4 nodes"), "exit code {code}: {output}");
+    let all = bed.all_feeds();
+    bed.close(&all).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_ready_check_fails_until_the_store_is_reached_and_survives_a_later_outage() {
+    let store = Postgres::start();
+    let mut bed = Bed::in_database(store.database(), &[], &FeedPlan::new(1));
+    store.stop();
+    let node = bed.plan("all");
+    bed.fleet.start(node).expect("the process starts");
+    shows(&bed, node, "health", "the node answers").await;
+    shows(&bed, node, "health --ready", &store.port().to_string()).await;
+    assert_eq!(run(&bed, node, "health --ready").0, 1);
+
+    store.start_again();
+    shows(&bed, node, "health --ready", "the node is ready").await;
+    store.stop();
+    until("/readyz fails", PATIENCE, || async { why_not_ready(&bed, node).await.is_some() }).await;
+    assert_eq!(run(&bed, node, "health --ready").0, 0, "the platform must not replace nodes whose feeds still run");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_server_is_not_ready_before_it_has_its_vote() {
+    let mut bed = Bed::new(1, 0, &FeedPlan::new(1)).await;
+    bed.add("all").await;
+    let third = bed.add("all").await;
+    let cluster = bed.fleet.api(third).cluster().await.expect("the cluster's status");
+    assert_eq!(cluster.voters().len(), 3, "{:?}", cluster.voters());
+    bed.end(0, Signal::KILL).await;
+    bed.run_feeds(0..1).await;
+}

@@ -1,1 +1,137 @@
-//! To be written.
+//! What the status commands say about lost quorum, dead nodes and certificates, and documents that have to wait.
+
+use std::{
+    fs,
+    time::{Duration, SystemTime},
+};
+
+use rustix::process::Signal;
+use serde_json::{Value, json};
+use tenure_fleet::feeds::FeedPlan;
+
+use super::operator::{run, set_variable, shows};
+use crate::support::cluster::{Bed, PATIENCE, Part, released, until};
+
+const FEEDS: usize = 6;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn without_quorum_no_dead_node_is_called_leader_and_no_move_is_promised() {
+    let mut bed = Bed::new(3, 0, &FeedPlan::new(FEEDS)).await;
+    bed.run_feeds(0..FEEDS).await;
+    let (leader, _) = bed.pick(Part::Leader).await;
+    let (other, survivor) = ((leader + 1) % 3, (leader + 2) % 3);
+    let flows = bed.flows().await;
+    let orphan = bed.of(&flows, leader).pop_first().expect("a flow of the leader");
+    bed.kill(leader);
+    bed.kill(other);
+
+    let status = shows(&bed, survivor, "cluster status", "flows of dead nodes cannot move until more servers").await;
+    assert!(status.contains("no_quorum"), "{status}");
+    let cluster = bed.fleet.api(survivor).cluster().await.expect("the cluster's status");
+    assert_eq!(cluster.leader(), None);
+    let status = shows(&bed, survivor, "cluster status", "are gone").await;
+    // The reason why a member cannot be reached.
+    assert!(status.contains(&format!("cannot reach {} at", bed.fleet.name(leader))), "{status}");
+    shows(&bed, survivor, &format!("flow why {orphan}"), "only while the cluster has quorum").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_killed_node_stays_listed_as_dead_until_it_is_back() {
+    let mut bed = Bed::new(1, 2, &FeedPlan::new(FEEDS)).await;
+    bed.run_feeds(0..FEEDS).await;
+    bed.kill(1);
+    bed.end(2, Signal::TERM).await;
+    let nodes = shows(&bed, 0, "node ls", "dead").await;
+    assert!(nodes.lines().any(|line| line.contains("n2") && line.contains("dead")), "{nodes}");
+    assert!(!nodes.contains("n3"), "a node that was stopped is not dead:\n{nodes}");
+    shows(&bed, 0, "cluster status", "dead nodes").await;
+
+    bed.start(1).await;
+    until("it is live again", PATIENCE, || async { !run(&bed, 0, "node ls").1.contains("dead") }).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_certificate_near_its_end_is_reported_until_it_is_renewed() {
+    const SECRET: &str = "a-made-up-secret-for-this-test-0123456789";
+    let mut bed = Bed::with_roles(&[], &FeedPlan::new(1)).await;
+    let [cert, key] = ["cert.pem", "key.pem"].map(|name| bed.fleet.dir().join(name));
+    let key_pair = rcgen::KeyPair::generate().expect("a key");
+    fs::write(&key, key_pair.serialize_pem()).expect("the file is written");
+    let issue = |days: u64| {
+        let mut params = rcgen::CertificateParams::new(["127.0.0.1".to_owned()]).expect("a name");
+        params.not_after = (SystemTime::now() + Duration::from_secs(days * 86_400)).into();
+        fs::write(&cert, params.self_signed(&key_pair).expect("a certificate").pem()).expect("the file is written");
+    };
+    issue(3);
+    let node = bed.plan("all");
+    for (name, path) in [("TENURE_TLS_CERT", &cert), ("TENURE_TLS_KEY", &key)] {
+        set_variable(&mut bed, node, name, path.to_str());
+    }
+    set_variable(&mut bed, node, "TENURE_SECRET", Some(SECRET));
+    bed.start(node).await;
+
+    shows(&bed, node, "cluster status", "node n1: the certificate of --tls-cert or --tls-ca expires in less than")
+        .await;
+    let expiry = bed.fleet.api(node).metric("tenure_certificate_expiry_timestamp_seconds").await.expect("metrics");
+    let now = SystemTime::UNIX_EPOCH.elapsed().expect("the time").as_secs_f64();
+    assert_eq!(expiry.map(|expiry| ((expiry - now) / 86_400.0).round()), Some(3.0));
+    assert!(bed.fleet.plan_of(node).last_words(100).contains("expires in less than"));
+    issue(90);
+    let api = bed.api();
+    let has_ended = || async { api.metric("tenure_cluster_complaints").await.is_ok_and(|count| count == Some(0.0)) };
+    until("the complaint ends", PATIENCE, has_ended).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_first_document_is_applied_when_the_last_node_of_release_0_1_0_has_left() {
+    first_document_waits_for("0.1.0", |sink| sink["on_conflict"] = json!("skip")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_first_document_is_applied_when_the_last_node_of_release_0_2_0_has_left() {
+    first_document_waits_for("0.2.0", |sink| sink["columns"]["tags"] = json!({ "at": "/tags", "type": "text[]" }))
+        .await;
+}
+
+/// `use_later_field` changes a PostgreSQL sink so that this release cannot read it.
+async fn first_document_waits_for(release: &str, use_later_field: fn(&mut Value)) {
+    let mut bed = Bed::new(1, 0, &FeedPlan::new(2)).await;
+    let old = bed.plan("worker");
+    bed.fleet.plan_mut(old).program = released(release);
+    bed.start(old).await;
+    let mut later = bed.document(0);
+    use_later_field(&mut later["sink"]["postgres"]);
+    let file = bed.fleet.dir().join("flows.json");
+    fs::write(&file, json!([later, bed.document(1)]).to_string()).expect("the file is written");
+    let new = bed.plan("all");
+    bed.fleet.plan_mut(new).extra.extend(["--flows".to_owned(), file.display().to_string()]);
+    bed.start(new).await;
+
+    let api = bed.api();
+    let exists = async |flow: &str| api.flow(flow).await.is_ok();
+    let [postponed, plain] = [0, 1].map(|feed| bed.server.name(feed).to_owned());
+    until("the other flow is applied", PATIENCE, || exists(&plain)).await;
+    assert!(!exists(&postponed).await);
+    bed.end(old, Signal::TERM).await;
+    until("the postponed flow is applied", PATIENCE, || exists(&postponed)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_whose_clock_is_behind_the_former_one_runs_each_flow_after_its_restart() {
+    let mut bed = Bed::with_arguments(&[], &["--store", "memory"], &FeedPlan::new(FEEDS)).await;
+    let node = bed.add("all").await;
+    bed.run_feeds(0..FEEDS).await;
+    bed.end(node, Signal::TERM).await;
+    bed.postgres.sql(&bed.url, "UPDATE tenure_flow_fence SET lineage = lineage + 600");
+    bed.start(node).await;
+    let (api, documents) = (bed.api(), (0..FEEDS).map(|feed| bed.document(feed)).collect::<Vec<_>>());
+    api.apply(&documents).await.expect("the flows are applied");
+    for flow in bed.all_feeds() {
+        shows(&bed, node, &format!("flow show {flow}"), "COORD_STORE_REGRESSED").await;
+        let (code, output) = run(&bed, node, &format!("flow restart {flow}"));
+        assert_eq!(code, 0, "{output}");
+    }
+    bed.even().await;
+    let all = bed.all_feeds();
+    bed.close(&all).await;
+}

@@ -1,0 +1,54 @@
+//! What an operator does at a node: runs commands, and reads its readiness.
+
+use std::{process::Command, time::Duration};
+
+use reqwest::Method;
+use tokio::time::{Instant, sleep};
+
+use crate::support::cluster::{Bed, PATIENCE, program};
+
+/// Runs a command against a node. Returns its exit code and all of its output.
+pub(super) fn run(bed: &Bed, node: usize, line: &str) -> (i32, String) {
+    let mut command = Command::new(program());
+    command.args(line.split_whitespace()).env("TENURE_SERVER", bed.fleet.api(node).address().to_string());
+    let output = command.output().expect("the command runs");
+    (output.status.code().unwrap_or(-1), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into())
+}
+
+/// Repeats a command until its output has this text. Returns the output.
+pub(super) async fn shows(bed: &Bed, node: usize, line: &str, text: &str) -> String {
+    let start = Instant::now();
+    loop {
+        let (_, output) = run(bed, node, line);
+        if output.contains(text) {
+            return output;
+        }
+        assert!(start.elapsed() < PATIENCE, "`tenure {line}` does not show {text:?}:\n{output}");
+        sleep(Duration::from_millis(200)).await;
+    }
+}
+
+/// Why `/readyz` fails. None if the node is ready.
+pub(super) async fn why_not_ready(bed: &Bed, node: usize) -> Option<String> {
+    bed.fleet.api(node).call(Method::GET, "/readyz", None).await.err().map(|error| error.to_string())
+}
+
+/// Waits until `/readyz` fails with this text, and returns the whole message. The node must not be ready meanwhile.
+pub(super) async fn stalls(bed: &Bed, node: usize, cause: &str) -> String {
+    let (start, name) = (Instant::now(), bed.fleet.name(node));
+    loop {
+        let why = why_not_ready(bed, node).await.unwrap_or_else(|| panic!("{name} is ready"));
+        if why.contains(cause) {
+            return why;
+        }
+        assert!(start.elapsed() < PATIENCE, "{name} does not name {cause:?}: {why}");
+        sleep(Duration::from_millis(20)).await;
+    }
+}
+
+/// Sets or removes a variable of a node that is not running.
+pub(super) fn set_variable(bed: &mut Bed, node: usize, name: &str, value: Option<&str>) {
+    let env = &mut bed.fleet.plan_mut(node).env;
+    env.retain(|(variable, _)| variable != name);
+    env.extend(value.map(|value| (name.to_owned(), value.to_owned())));
+}
