@@ -1,6 +1,7 @@
 //! One seed: a cluster comes up, flows are applied, trouble comes, trouble ends, and everything has
 //! to be well again within a bound.
 
+pub mod fitness;
 mod flows;
 mod judge;
 mod stage;
@@ -88,6 +89,9 @@ pub fn run(seed: u64, options: &Options) -> Report {
     if has_catalog || has_transfers {
         size = Size { servers: 3, workers: 2, flows: 5, ..size };
     }
+    if fitness::SEEDS.contains(&seed) {
+        size = Size { servers: 3, workers: 3, flows: 30, chaos: size.chaos / 5, faults: size.faults / 5 };
+    }
     if let Some(flows) = options.flows {
         size.flows = flows.min(size.flows);
     }
@@ -101,7 +105,7 @@ pub fn run(seed: u64, options: &Options) -> Report {
     let stage = Stage::build(&dice, size, seed, options.keep);
     // Who names the faults wants no other trouble.
     stage.around.neighbours.iter().filter(|_| options.faults.is_some()).for_each(NoisyNeighbours::leave);
-    let (_, panic) = panics::heard(|| stage.play(&faults, options));
+    let (_, panic) = panics::heard(|| stage.play(&faults, options, dice.fork("scenes")));
     if let Some(detail) = panic {
         stage.around.history.accuse(Violation { rule: "nothing_panics", detail });
     }
@@ -123,7 +127,7 @@ pub fn run(seed: u64, options: &Options) -> Report {
 }
 
 impl Stage {
-    fn play(&self, faults: &[Fault], options: &Options) {
+    fn play(&self, faults: &[Fault], options: &Options, dice: Dice) {
         let Surroundings { executor, history, depot, upstream, .. } = &self.around;
         depot.found();
         (0..self.cluster.len()).for_each(|machine| self.cluster.start(machine));
@@ -154,9 +158,12 @@ impl Stage {
             return;
         }
         self.judge_running();
+        if self.around.nodes_check_themselves && self.play_fitness(dice).is_none() {
+            return;
+        }
         upstream.run_dry();
         history.note("the feeds run dry");
-        if !self.until(peace.after(PEACE + FLUSHING)) {
+        if !self.until(executor.now().after(FLUSHING)) {
             return;
         }
         self.documents.iter().for_each(|spec| self.judge_records(&spec.id));

@@ -32,11 +32,14 @@ struct Bank {
 pub(crate) const CATALOG_SEED: u64 = 1_000_000;
 /// From this one on it has transfers.
 pub(crate) const TRANSFER_SEED: u64 = 2_000_000;
+/// From this one on its nodes check their fitness.
+pub(crate) const FITNESS_SEED: u64 = 3_000_000;
 
 const BANKS: &[Bank] = &[
     Bank { dir: "sim/bugs", package: "tenure-sim", run: &["run", "--no-shrink"], first: 0 },
     Bank { dir: "sim/catalog/bugs", package: "tenure-sim", run: &["run", "--no-shrink"], first: CATALOG_SEED },
     Bank { dir: "sim/transfers/bugs", package: "tenure-sim", run: &["run", "--no-shrink"], first: TRANSFER_SEED },
+    Bank { dir: "sim/fitness/bugs", package: "tenure-sim", run: &["run", "--no-shrink"], first: FITNESS_SEED },
     Bank { dir: "sim/directors/bugs", package: "tenure-sim-directors", run: &[], first: 0 },
     Bank {
         dir: "sim/embedded/bugs",

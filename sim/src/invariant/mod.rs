@@ -71,6 +71,11 @@ pub const AT_THE_END: &[(&str, &str)] = &[
     ("changes_go_in_waves", "A wrong port in every row reaches four flows, whoever reads."),
     ("at_rest_nothing_is_written", "Rows that stay as they are cause no commit."),
     ("secrets_stay_sealed", "No record holds a secret in clear."),
+    ("faulty_nodes_give_back", "A node without a route to a sink is reported, and that sink's flows run elsewhere."),
+    ("faulty_nodes_take_nothing", "Such a node is given no flow of that sink, and none at all if it starts that way."),
+    ("repaired_nodes_are_fit", "When its route is back, the node is fit again."),
+    ("shared_failures_move_nothing", "A database that is down for all nodes makes none unfit, and moves no flow."),
+    ("suspend_always_fences", "A suspension raises the fence even if the flow was never placed."),
 ];
 
 /// One sentence.

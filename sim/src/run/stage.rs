@@ -12,7 +12,10 @@ use tenure_core::{
     moment::Dice,
 };
 
-use super::flows::{SINKS, flow};
+use super::{
+    fitness,
+    flows::{SINKS, flow},
+};
 use crate::{
     catalog::{
         self,
@@ -115,6 +118,7 @@ impl Stage {
             list,
             partners,
             neighbours: NoisyNeighbours::of(seed),
+            nodes_check_themselves: fitness::SEEDS.contains(&seed),
         };
         let mut machines = dice.fork("machines");
         let servers_run_flows = size.workers == 0 || machines.below(2) == 0;

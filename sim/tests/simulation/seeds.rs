@@ -36,3 +36,8 @@ fn seeds_with_a_catalog_pass() {
 fn seeds_with_transfers_pass() {
     passes(&["run", "--no-shrink", "--seeds", &sample(2_000_000, 4)]);
 }
+
+#[test]
+fn seeds_with_faulty_nodes_pass() {
+    passes(&["run", "--no-shrink", "--seeds", &sample(3_000_000, 4)]);
+}

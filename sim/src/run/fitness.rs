@@ -1,0 +1,206 @@
+//! Runs in which the nodes check their own fitness: one node loses its route to a sink, and a sink fails for all nodes.
+//!
+//! The scenes are played after the usual faults, when everything runs again, so that each move has only one possible
+//! cause.
+
+use std::{collections::BTreeMap, ops::Range, time::Duration};
+
+use tenure::{
+    api::backend::{Backend, FlowChange},
+    runtime::backend::ServerBackend,
+};
+use tenure_core::{
+    fitness::SelfCheck,
+    flow::{
+        Spec, State,
+        spec::{Secret, Sink},
+    },
+    id::{FlowId, NodeName},
+    moment::Dice,
+    record::Node,
+};
+
+use super::{flows::SINKS, stage::Stage};
+use crate::{invariant::Violation, net::Place};
+
+/// The seeds of these runs.
+pub const SEEDS: Range<u64> = 3_000_000..4_000_000;
+
+/// Covers the pause of the quietest feed, the timeout of its write, the checks and the hand-over.
+const TIMEOUT: Duration = Duration::from_secs(120);
+/// How long a state is watched that must not change.
+const WATCH: Duration = Duration::from_secs(40);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+type Holders = BTreeMap<FlowId, NodeName>;
+
+impl Stage {
+    /// Plays every scene once. Returns None after a violation.
+    pub(super) fn play_fitness(&self, mut dice: Dice) -> Option<()> {
+        self.await_recovery()?;
+        self.lose_a_route(&mut dice)?;
+        self.start_without_a_route(&mut dice)?;
+        for _ in 0..3 {
+            self.stop_a_database(&mut dice)?;
+        }
+        self.suspend_a_flow_without_a_place()
+    }
+
+    fn lose_a_route(&self, dice: &mut Dice) -> Option<()> {
+        let (machine, sink) = self.pick_a_writer(dice)?;
+        let (name, link) = (self.cluster.name(machine), (Place::Machine(machine), Place::Sink(sink)));
+        self.around.history.note(format!("{name} loses its route to db{sink}"));
+        self.around.net.cut(link);
+        let has_given_back = || {
+            let holders = self.holders();
+            self.flows_of(sink).all(|flow| holders.get(flow) != Some(&name))
+        };
+        let what = format!("{name} is unfit and its flows run elsewhere");
+        self.eventually("faulty_nodes_give_back", &what, || {
+            self.is_at_fault(&name) && has_given_back() && self.all_run()
+        })?;
+        self.constantly(
+            "faulty_nodes_take_nothing",
+            &format!("{name} has no flow of db{sink}"),
+            WATCH,
+            has_given_back,
+        )?;
+        self.around.net.join(link);
+        self.await_recovery()
+    }
+
+    fn start_without_a_route(&self, dice: &mut Dice) -> Option<()> {
+        let (machine, sink) = self.pick_a_writer(dice)?;
+        let (name, link) = (self.cluster.name(machine), (Place::Machine(machine), Place::Sink(sink)));
+        let has_nothing = || !self.holders().values().any(|holder| *holder == name);
+        self.around.history.note(format!("{name} comes back without a route to db{sink}"));
+        self.cluster.kill(machine);
+        self.eventually("every_flow_runs", "the flows of a dead node run elsewhere", || {
+            has_nothing() && self.all_run()
+        })?;
+        self.around.net.cut(link);
+        self.cluster.start(machine);
+        self.constantly("faulty_nodes_take_nothing", &format!("{name} has no flow"), WATCH, has_nothing)?;
+        self.eventually("faulty_nodes_give_back", &format!("{name} is unfit"), || self.is_at_fault(&name))?;
+        self.around.net.join(link);
+        self.await_recovery()
+    }
+
+    /// The outage ends at a random moment, which may lie between a node's check and that of its witness.
+    fn stop_a_database(&self, dice: &mut Dice) -> Option<()> {
+        let (_, sink) = self.pick_a_writer(dice)?;
+        let (before, outage) = (self.holders(), Duration::from_millis(5_000 + dice.below(60_000)));
+        let is_calm = || self.holders() == before && self.all_nodes(Node::is_fit);
+        let what = "no node is blamed and no flow moves";
+        self.around.history.note(format!("db{sink} stops for {outage:?}"));
+        self.around.databases[sink].stop();
+        self.constantly("shared_failures_move_nothing", what, outage, is_calm)?;
+        self.around.databases[sink].start();
+        self.constantly("shared_failures_move_nothing", what, WATCH, is_calm)?;
+        self.await_recovery()
+    }
+
+    /// A worker of a former cluster could be writing such a flow.
+    fn suspend_a_flow_without_a_place(&self) -> Option<()> {
+        let mut document = self.documents.iter().find(|spec| sink_of(spec) == Some(0))?.document().clone();
+        let id = FlowId::new("unplaced").expect("a valid id");
+        document.id = id.clone();
+        document.placement.require.insert("zone".to_owned(), "nowhere".to_owned());
+        self.cluster.apply(0, vec![document.check().expect("a valid document")]);
+        let exists = |backend: &ServerBackend| backend.read_model.snapshot().records().flows.contains_key(&id);
+        self.eventually("every_flow_runs", "a flow is applied", || self.cluster.look(exists) == Some(true))?;
+        self.cluster.ask(0, id.clone(), FlowChange::Suspend { force: false });
+        let is_fenced = || self.around.databases[0].look(std::slice::from_ref(&id)).is_some_and(|it| !it.is_empty());
+        self.eventually("suspend_always_fences", "a flow that was never placed has a fence", is_fenced)
+    }
+
+    fn await_recovery(&self) -> Option<()> {
+        let is_clear = |node: &Node| node.self_check == Some(SelfCheck::default());
+        self.eventually("repaired_nodes_are_fit", "no check fails", || self.all_nodes(is_clear) && self.all_run())?;
+        // Moves for balance follow.
+        self.until(self.around.executor.now().after(WATCH)).then_some(())?;
+        self.eventually("every_flow_runs", "all flows run", || self.all_run())
+    }
+
+    /// A machine, and a database that it writes to.
+    fn pick_a_writer(&self, dice: &mut Dice) -> Option<(usize, usize)> {
+        let holders = self.holders();
+        let writes = |&(machine, sink): &(usize, usize)| {
+            self.flows_of(sink).any(|flow| holders.get(flow) == Some(&self.cluster.name(machine)))
+        };
+        let pairs = (0..self.cluster.len()).flat_map(|machine| (0..SINKS).map(move |sink| (machine, sink)));
+        let writers: Vec<_> = pairs.filter(writes).collect();
+        writers.get(dice.below(writers.len().max(1) as u64) as usize).copied()
+    }
+
+    fn flows_of(&self, sink: usize) -> impl Iterator<Item = &FlowId> {
+        self.documents.iter().filter(move |spec| sink_of(spec) == Some(sink)).map(|spec| &spec.id)
+    }
+
+    fn holders(&self) -> Holders {
+        let holders = self.cluster.look(|backend| {
+            let snapshot = backend.read_model.snapshot();
+            snapshot.records().assignments.iter().map(|(flow, it)| (flow.clone(), it.value.node.clone())).collect()
+        });
+        holders.unwrap_or_default()
+    }
+
+    fn all_run(&self) -> bool {
+        let all_run = self.cluster.look(|backend| {
+            let snapshot = backend.read_model.snapshot();
+            let runs = |spec: &Spec| {
+                snapshot
+                    .flow(backend.now(), &spec.id)
+                    .is_some_and(|it| it.state == State::Running && it.reason.is_none())
+            };
+            self.documents.iter().all(runs)
+        });
+        all_run == Some(true)
+    }
+
+    fn all_nodes(&self, holds: impl Fn(&Node) -> bool) -> bool {
+        let all = |it: &ServerBackend| it.read_model.snapshot().records().nodes.values().all(|node| holds(&node.value));
+        self.cluster.look(all) == Some(true)
+    }
+
+    fn is_at_fault(&self, name: &NodeName) -> bool {
+        let self_check =
+            self.cluster.look(|it| it.read_model.snapshot().records().nodes.get(name)?.value.self_check.clone());
+        self_check.flatten().is_some_and(|it| it.own_fault().is_some())
+    }
+
+    fn eventually(&self, rule: &'static str, what: &str, holds: impl Fn() -> bool) -> Option<()> {
+        if self.reaches(TIMEOUT, holds)? {
+            Some(())
+        } else {
+            self.fail(rule, format!("not within {TIMEOUT:?}: {what}"))
+        }
+    }
+
+    fn constantly(&self, rule: &'static str, what: &str, span: Duration, holds: impl Fn() -> bool) -> Option<()> {
+        if self.reaches(span, || !holds())? { self.fail(rule, format!("no longer true: {what}")) } else { Some(()) }
+    }
+
+    /// Lets time pass until the condition holds, for `span` at most. None if an invariant is violated meanwhile.
+    fn reaches(&self, span: Duration, condition: impl Fn() -> bool) -> Option<bool> {
+        let (executor, end) = (&self.around.executor, self.around.executor.now().after(span));
+        while !condition() {
+            if executor.now() >= end {
+                return Some(false);
+            }
+            self.until(executor.now().after(POLL_INTERVAL).min(end)).then_some(())?;
+        }
+        Some(true)
+    }
+
+    fn fail(&self, rule: &'static str, detail: String) -> Option<()> {
+        self.around.history.accuse(Violation { rule, detail });
+        None
+    }
+}
+
+fn sink_of(spec: &Spec) -> Option<usize> {
+    let Sink::Postgres(sink) = &spec.sink else { return None };
+    let Secret::Env(name) = &sink.url else { return None };
+    name.strip_prefix("DB")?.parse().ok()
+}
