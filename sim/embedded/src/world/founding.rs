@@ -56,6 +56,12 @@ impl World {
             self.strike_if_due(chaos, &EARLY);
             self.step();
         }
-        self.step_until(FORMS_MS + GIVEN_UP_MS, |world| world.undo.is_empty() && world.is_whole())
+        let has_formed = |world: &World| world.undo.is_empty() && world.is_whole();
+        if self.step_until(FORMS_MS, has_formed) {
+            return true;
+        }
+        // A disk fault that is still armed would strike the next founder, and start another minute of waiting.
+        self.servers.iter().for_each(|server| server.platter.calm());
+        self.step_until(FORMS_MS + GIVEN_UP_MS, has_formed)
     }
 }

@@ -227,6 +227,8 @@ impl World {
         let settled = self.whole_since.is_some_and(|since| self.truth.now() >= since.plus_ms(SETTLES_MS));
         if settled
             && self.is_whole()
+            // Of two servers only one votes, and its disk is a majority.
+            && self.present().len() >= 3
             && self.leaving.is_none()
             && self.servers.iter().filter(|server| server.is_there).all(sound)
         {

@@ -64,6 +64,8 @@ pub(crate) struct World {
     /// What the operator is about: which server leaves, and whether it is out.
     leaving: Option<(usize, Arc<AtomicBool>, Time)>,
     successions: Vec<Succession>,
+    /// When a server was last on its way out. It may be gone again before the voters are next sampled.
+    last_asked: Option<Time>,
     /// How many servers there have been.
     born: usize,
     /// So many found the cluster, if all are started alike.
@@ -149,6 +151,7 @@ impl World {
             operator,
             leaving: None,
             successions: Vec::new(),
+            last_asked: None,
             born: count,
             expect,
             undo: Vec::new(),

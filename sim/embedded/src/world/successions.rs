@@ -71,6 +71,9 @@ impl World {
 
     pub(super) fn attend_to_successions(&mut self) {
         let now = self.truth.now();
+        if self.is_somebody_asked() {
+            self.last_asked = Some(now);
+        }
         let mut successions = std::mem::take(&mut self.successions);
         for succession in successions.iter_mut().filter(|succession| succession.next <= now) {
             if let Some(old) = succession.old {
