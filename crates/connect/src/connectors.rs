@@ -114,7 +114,10 @@ impl Connectors {
         let (opener, sinks) = (Arc::clone(&self.opener), Arc::clone(&self.sinks));
         Box::pin(async move {
             opener.check(&spec).await?;
-            let _handle = sinks.open(Arc::clone(&spec)).await?;
+            let sink = sinks.open(Arc::clone(&spec)).await?;
+            if let Some(check) = sink.check() {
+                return check.await;
+            }
             // Each host may have its own file, which the first flow creates.
             if matches!(spec.sink, Sink::Sqlite(_)) {
                 return Ok(());

@@ -123,6 +123,12 @@ pub trait FlowSink: Send + Sync {
     /// does not call the write back: raise the fence (claim) to be sure that it does not land later.
     fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> BoxFuture<'static, Written>;
 
+    /// Checks without writing that this node could write the flow's rows. None if reading the fence is all that the
+    /// sink offers. See [`tenure_core::fitness`].
+    fn check(&self) -> Option<BoxFuture<'static, Result<(), Reason>>> {
+        None
+    }
+
     /// Does ahead what can be done for a batch that waits for the one under way, so that the sink itself need
     /// not wait for it then. More records may join the batch afterwards.
     fn prepare(&self, _batch: &mut Batch) {}

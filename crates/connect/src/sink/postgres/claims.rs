@@ -15,7 +15,9 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_postgres::types::Type;
 
 use super::{
-    CLAIMER, fence,
+    CLAIMER, LOOK_MAX,
+    check::{CheckRequest, check_on},
+    fence,
     session::{Purpose, Session, spoken, unreachable},
     shared::Shared,
     sqlstate::{Consequence, verdict},
@@ -24,6 +26,7 @@ use super::{
 use crate::{
     record::Position,
     sink::{ClaimError, Claimed, committer::PATIENCE},
+    world::World,
 };
 
 /// Claims in one statement: their rows are locked together.
@@ -61,6 +64,7 @@ impl Claim {
 pub(super) struct Claims {
     pub(super) shared: Arc<Shared>,
     pub(super) claims: mpsc::UnboundedReceiver<Claim>,
+    pub(super) checks: mpsc::UnboundedReceiver<CheckRequest>,
     pub(super) session: Option<Session>,
     /// Flows whose row was locked too long: they go alone, so that nobody waits with them.
     pub(super) slow: HashSet<FlowId>,
@@ -71,14 +75,31 @@ impl Claims {
     pub(super) async fn run(mut self) {
         let mut waiting = Vec::new();
         loop {
-            if waiting.is_empty() {
-                let Some(claim) = self.claims.recv().await else { return };
-                waiting.push(claim);
+            while waiting.is_empty() {
+                tokio::select! {
+                    claim = self.claims.recv() => {
+                        let Some(claim) = claim else { return };
+                        waiting.push(claim);
+                    }
+                    Some(request) = self.checks.recv() => self.check(request).await,
+                }
+            }
+            while let Ok(request) = self.checks.try_recv() {
+                self.check(request).await;
             }
             while let Ok(claim) = self.claims.try_recv() {
                 waiting.push(claim);
             }
             waiting = self.serve(waiting).await;
+        }
+    }
+
+    async fn check(&mut self, CheckRequest { table, reply }: CheckRequest) {
+        let Some(session) = self.session.as_ref().filter(|it| !it.is_closed() && !reply.is_closed()) else { return };
+        let world: &dyn World = &*self.shared.world;
+        match world.within(LOOK_MAX, check_on(session, &self.shared, &table)).await {
+            Some(result) => drop(reply.send(result)),
+            None => self.session = None,
         }
     }
 

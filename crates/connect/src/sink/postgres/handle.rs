@@ -101,6 +101,11 @@ impl PostgresSink {
 }
 
 impl FlowSink for PostgresSink {
+    fn check(&self) -> Option<BoxFuture<'static, Result<(), Reason>>> {
+        let (hub, wanted) = (Arc::clone(&self.hub), Arc::clone(&self.wanted));
+        Some(Box::pin(async move { hub.check(&wanted.quoted).await }))
+    }
+
     fn claim(&self, grant: &Grant) -> BoxFuture<'static, Result<Claimed, ClaimError>> {
         let (raised, sink) = (self.raise(grant, Some(Arc::clone(&self.wanted))), self.clone());
         Box::pin(async move {

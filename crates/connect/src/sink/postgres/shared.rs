@@ -21,6 +21,7 @@ use tracing::{info, warn};
 use super::{
     LOOK_MAX, WRITERS,
     address::Address,
+    check::check_on,
     fence,
     locked::LockedTables,
     session::{Backend, OwnPids, Purpose, Session, spoken, unreachable},
@@ -207,6 +208,15 @@ impl Shared {
             *aside = Some(self.connect(Purpose::Aside).await?);
         }
         aside.as_ref().ok_or_else(|| self.reason("not connected"))
+    }
+
+    /// The outer error is that of the login.
+    pub(super) async fn check(&self, table: &str) -> Result<Result<(), Reason>, Reason> {
+        let mut aside = self.aside.lock().await;
+        self.opened(&mut aside).await?;
+        // The connection is kept only if the check passes, so that one which hangs is not used again.
+        let session = aside.take().ok_or_else(|| self.reason("not connected"))?;
+        Ok(check_on(&session, self, table).await.inspect(|()| *aside = Some(session)))
     }
 
     pub(super) async fn look(&self, flows: &[FlowId]) -> Result<BTreeMap<FlowId, Token>, Reason> {

@@ -1,0 +1,49 @@
+//! Checks that this node could write a flow's table, without writing anything.
+
+use tenure_core::flow::Reason;
+use tokio::sync::oneshot;
+use tokio_postgres::types::Type;
+
+use super::{
+    PostgresHub,
+    session::{Session, unreachable},
+    shared::Shared,
+};
+
+/// What stands in the way, or NULL. A table that does not exist yet is left to the claim.
+const OBSTACLE: &str = "SELECT CASE
+    WHEN current_setting('transaction_read_only')::boolean THEN 'the server is a standby, or the role is read-only'
+    WHEN fence IS NULL THEN 'the database has no table tenure_flow_fence'
+    WHEN NOT (has_any_column_privilege(fence, 'SELECT') AND has_any_column_privilege(fence, 'INSERT')
+              AND has_any_column_privilege(fence, 'UPDATE'))
+        THEN format('the role %s lacks SELECT, INSERT or UPDATE on tenure_flow_fence', current_user)
+    WHEN NOT has_any_column_privilege(target, 'INSERT') THEN format('the role %s lacks INSERT on %s', current_user, target)
+    END FROM (SELECT to_regclass('tenure_flow_fence') AS fence, to_regclass($1) AS target) AS tables";
+
+/// A check on the claimer's connection. It is dropped if that is not open.
+pub(super) struct CheckRequest {
+    /// Quoted.
+    pub(super) table: String,
+    pub(super) reply: oneshot::Sender<Result<(), Reason>>,
+}
+
+impl PostgresHub {
+    /// A node that is logged in can run flows even while the server accepts no new logins, for example after a
+    /// password has been rotated. So if the login fails, the connection that claims use decides.
+    pub(super) async fn check(&self, table: &str) -> Result<(), Reason> {
+        let no_login = match self.shared.check(table).await {
+            Ok(checked) => return checked,
+            Err(no_login) => no_login,
+        };
+        let (reply, result) = oneshot::channel();
+        drop(self.checks.send(CheckRequest { table: table.to_owned(), reply }));
+        result.await.unwrap_or(Err(no_login))
+    }
+}
+
+pub(super) async fn check_on(session: &Session, shared: &Shared, table: &str) -> Result<(), Reason> {
+    let rows = session.query(OBSTACLE, &[(&table, Type::TEXT)]).await;
+    let rows = rows.map_err(|error| unreachable(&shared.address, &error))?;
+    let obstacle: Option<String> = rows.first().and_then(|row| row.get(0));
+    obstacle.map_or(Ok(()), |obstacle| Err(shared.refusal(&obstacle)))
+}
