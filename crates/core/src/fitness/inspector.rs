@@ -96,6 +96,11 @@ impl Inspector {
         true
     }
 
+    /// Continues a check with another flow that has the same needs.
+    pub fn substitute(&mut self, needs: Needs, flow: FlowId) {
+        self.cases.entry(needs).and_modify(|case| case.flow = flow);
+    }
+
     /// Begins a round, and returns the checks to run: this node's own, and those that others ask it for.
     pub fn begin_round(&mut self, cluster: &ClusterState) -> Vec<Subject> {
         for (needs, case) in &mut self.cases {
@@ -185,6 +190,11 @@ impl Case {
             return true;
         }
         self.witnesses = witnesses(cluster, me, &self.require);
+        // The witnesses cannot respond before the failure is in this node's record, which may take long at the start.
+        let published = cluster.nodes.get(me).and_then(|node| node.value.self_check.as_ref());
+        if !published.is_some_and(|it| it.failures.iter().any(|failure| failure.needs == needs)) {
+            self.since = now;
+        }
         let is_awaited = self.testimonies(needs, cluster).count() < self.witnesses.len();
         is_awaited && now.since(self.since) < WITNESS_TIMEOUT || self.is_contradicted_by(needs, cluster)
     }

@@ -153,6 +153,23 @@ fn a_new_node_takes_no_flows_until_its_witnesses_have_responded_or_timed_out() {
 }
 
 #[test]
+fn the_timeout_for_witnesses_starts_when_they_can_see_the_failure() {
+    let (mut cluster, flow) = (Cluster::of(2), document("a", "A"));
+    cluster.examine(0, &flow, true);
+    for _ in 0..60 {
+        cluster.now.0 += 1000;
+        cluster.inspectors[0].end_round(
+            cluster.now,
+            &cluster.state,
+            vec![(Needs::of(&flow), failed(Code::SecretMissing))],
+        );
+        assert!(!cluster.report(0).takes_flows());
+    }
+    cluster.run(3, &[failed(Code::SecretMissing), CheckResult::Passed]);
+    assert!(cluster.report(0).own_fault().is_some());
+}
+
+#[test]
 fn when_every_node_is_unfit_new_flows_still_get_a_node() {
     let mut cluster = Cluster::of(2);
     for node in 0..2 {

@@ -110,28 +110,58 @@ impl Rounds {
         }
     }
 
-    /// Chooses the checks at the start from the flows that the oldest nodes run. Returns the nodes' records.
+    /// Chooses the checks at the start. Returns the nodes' records.
     async fn sample_the_cluster(&mut self) -> Result<ClusterState, Refusal> {
-        let FitnessChecks { me, record, world, store, .. } = &self.parts;
+        let FitnessChecks { record, world, store, .. } = &self.parts;
         let mut cluster = ClusterState::default();
         if !record.runs_flows {
             return Ok(cluster);
         }
         let nodes = calls::read_all(&**world, &**store, vec![keys::NODES.into()]).await?;
         nodes.entries.iter().filter_map(decode_watch::fact).for_each(|fact| cluster.absorb(fact));
+        let orders = self.sample(&cluster).await?;
+        self.examine(&orders, true);
+        Ok(cluster)
+    }
+
+    /// The flows that the oldest nodes run, and that this node could be given.
+    async fn sample(&self, cluster: &ClusterState) -> Result<Vec<Arc<InboxOrder>>, Refusal> {
+        let FitnessChecks { me, record, world, store, .. } = &self.parts;
         let mut peers: Vec<_> =
             cluster.nodes.iter().filter(|(name, node)| *name != me && node.value.can_witness()).collect();
         peers.sort_by_key(|(_, node)| (!node.value.is_fit(), node.value.labels != record.labels, node.session()));
         let inboxes: Vec<_> = peers.iter().take(SAMPLED_NODES).map(|(name, _)| keys::inbox(name)).collect();
-        if !inboxes.is_empty() {
-            let entries = calls::read_all(&**world, &**store, inboxes).await?.entries;
-            let orders = entries.iter().filter_map(|entry| decode::<InboxOrder>(&entry.value).ok());
-            let could_get =
-                |flow: &Flow| flow.desired == Desired::Run && record.has_labels(&flow.document.placement.require);
-            let orders: Vec<_> = orders.filter(|order| could_get(&order.flow)).map(Arc::new).collect();
-            self.examine(&orders, true);
+        if inboxes.is_empty() {
+            return Ok(Vec::new());
         }
-        Ok(cluster)
+        let entries = calls::read_all(&**world, &**store, inboxes).await?.entries;
+        let orders = entries.iter().filter_map(|entry| decode::<InboxOrder>(&entry.value).ok());
+        let could_get =
+            |flow: &Flow| flow.desired == Desired::Run && record.has_labels(&flow.document.placement.require);
+        Ok(orders.filter(|order| could_get(&order.flow)).map(Arc::new).collect())
+    }
+
+    /// A node is not fit just because the one flow that it checked has been stopped or changed. Such a check goes on with
+    /// another flow of the same needs, and ends only if there is none.
+    async fn replace_obsolete(&mut self, results: &mut Vec<(Needs, CheckResult)>, cluster: &ClusterState) {
+        let mut failures = self.inspector.report().failures;
+        failures
+            .retain(|it| (it.is_own_fault || it.is_from_start) && results.contains(&(it.needs, CheckResult::Obsolete)));
+        if failures.is_empty() {
+            return;
+        }
+        let sample = self.sample(cluster).await;
+        let documents = sample.iter().flatten().map(|order| &order.flow.document);
+        let others = representatives(documents.filter(|document| failures.iter().all(|it| it.flow != document.id)));
+        for failure in &failures {
+            let other = others.iter().find(|(needs, _)| *needs == failure.needs);
+            if let Some((needs, document)) = other {
+                self.inspector.substitute(*needs, document.id.clone());
+            }
+            if other.is_some() || sample.is_err() {
+                results.retain(|(needs, _)| *needs != failure.needs);
+            }
+        }
     }
 
     fn examine(&mut self, orders: &[Arc<InboxOrder>], is_from_start: bool) {
@@ -147,7 +177,9 @@ impl Rounds {
         let subjects = self.inspector.begin_round(&cluster());
         self.read_documents(&subjects).await;
         let results = join_all(subjects.iter().map(|subject| self.check(subject))).await;
-        self.inspector.end_round(self.parts.world.now(), &cluster(), results.into_iter().flatten().collect());
+        let mut results = results.into_iter().flatten().collect();
+        self.replace_obsolete(&mut results, &cluster()).await;
+        self.inspector.end_round(self.parts.world.now(), &cluster(), results);
 
         let report = (self.parts.complete)(self.inspector.report());
         let fault = report.own_fault().cloned();

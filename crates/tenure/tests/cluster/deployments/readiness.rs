@@ -66,7 +66,53 @@ async fn a_new_node_without_the_sinks_variable_takes_no_feed_and_is_named() {
     assert_eq!(bed.fleet.api(0).metric("tenure_node_unfit").await.expect("metrics"), Some(1.0));
     let (code, output) = run(&bed, 0, "cluster wait --timeout 0s");
     assert!(code == 1 && output.contains("node n3 cannot run"), "exit code {code}: {output}");
-    sleep(CALM).await;
+
+    // The verdict does not depend on the one flow that was checked.
+    let checked = bed
+        .all_feeds()
+        .into_iter()
+        .find(|flow| status.contains(&format!("flow {flow},")))
+        .expect("the flow that was checked");
+    bed.api().tell(&checked, "suspend").await.expect("the flow is suspended");
+    let names_another = || async { !stalls(&bed, new, "although other nodes can").await.contains(&checked) };
+    until("another flow is checked", PATIENCE, names_another).await;
+    // One flow may move between the old nodes, to even them out.
+    let flows = bed.flows().await;
+    assert_eq!(bed.of(&flows, new), BTreeSet::new());
+    assert!(bed.left_since(since).len() <= 2, "{:?} lost their reader", bed.left_since(since));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_node_that_cannot_log_in_or_write_is_not_ready_while_the_old_ones_run() {
+    let mut bed = Bed::with_roles(&[], &FeedPlan::new(FEEDS)).await;
+    let start_as = |bed: &mut Bed, role: &str| {
+        let (node, url) = (
+            bed.plan(if bed.fleet.all().is_empty() { "all" } else { "worker" }),
+            bed.url.replace("postgres@", &format!("{role}@")),
+        );
+        set_variable(bed, node, "PG_URL", Some(&url));
+        bed.fleet.start(node).expect("the process starts");
+        node
+    };
+    bed.postgres.sql(&bed.url, "CREATE ROLE app SUPERUSER LOGIN");
+    let old = start_as(&mut bed, "app");
+    bed.fleet.ready(old, PATIENCE).await.expect("the node is ready");
+    bed.run_feeds(0..FEEDS).await;
+    let since = bed.server.now();
+
+    for (role, sql, cause) in [
+        ("reader", "CREATE ROLE reader LOGIN IN ROLE pg_read_all_data", "lacks SELECT, INSERT or UPDATE"),
+        ("reader", "GRANT ALL ON tenure_flow_fence TO reader", "lacks INSERT on trades"),
+        ("reader", "ALTER ROLE reader SET default_transaction_read_only = on", "read-only"),
+        // The old node's connections stay open, as after the rotation of a password.
+        ("app", "ALTER ROLE app NOLOGIN", "not permitted to log in"),
+    ] {
+        bed.postgres.sql(&bed.url, sql);
+        let new = start_as(&mut bed, role);
+        let why = stalls(&bed, new, "although other nodes can").await;
+        assert!(why.contains(cause), "{why}");
+        bed.end(new, Signal::TERM).await;
+    }
     assert_eq!(bed.left_since(since), BTreeSet::new(), "these feeds lost their reader");
 }
 
