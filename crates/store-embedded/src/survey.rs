@@ -12,7 +12,7 @@ use std::{
 
 use futures_util::future::join_all;
 use tokio::time::Instant;
-use tracing::{info, warn};
+use tracing::{error, info};
 
 use crate::{
     core::Core,
@@ -219,7 +219,7 @@ impl SurveyState {
             match sighting {
                 Sighting::Other(Probed::Member(cluster)) => {
                     if !before.contains_key(addr) {
-                        warn!(
+                        error!(
                             "the --join address {addr} belongs to another cluster ({cluster:032x}); stop the servers \
                              of one of the two clusters, or correct --join"
                         );
