@@ -69,9 +69,11 @@ impl Removals {
         self.missing.iter_mut().for_each(|(id, absence)| absence.is_claimed = is_claimed(id));
     }
 
-    /// True if the flow has been missing for long enough to be handed over.
+    /// True if the flow has been missing for long enough to be handed over. A row without an id may be the flow's, and
+    /// an empty list may be a fault of the source.
     pub(super) fn releases(&self, id: &FlowId) -> bool {
-        self.missing.get(id).is_some_and(|absence| absence.reads >= HAND_OVER_READS)
+        let is_gone = |it: &Absence| if self.is_list_empty { it.is_due } else { it.reads >= HAND_OVER_READS };
+        !self.has_row_without_id && self.missing.get(id).is_some_and(is_gone)
     }
 
     pub(super) fn missing(&self) -> usize {
