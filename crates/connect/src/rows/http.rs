@@ -49,6 +49,9 @@ pub(super) async fn read(from: &HttpRows, client: &HttpClient) -> Result<RowList
         // The first URL is sent as it was written.
         let (rows, mut signs) = read.page(if number == 1 { &from.url } else { url.as_str() }, &url, &place).await?;
         all.append(rows).map_err(placed)?;
+        if from.paged == Some(false) {
+            return Ok(all);
+        }
         signs.keep_totals_of(earlier);
         let Some(next) = signs.next_url(&url).map_err(placed)? else {
             return signs.check_is_last(all.rows().len(), number).map(|()| all).map_err(placed);

@@ -32,6 +32,8 @@ enum Meaning {
     Cursor,
     /// True if there are more rows.
     HasMore,
+    /// The same, but false does not say that this is the last page.
+    IsTruncated,
     /// False if there are more rows.
     IsLast,
     RowCount,
@@ -39,7 +41,7 @@ enum Meaning {
 }
 
 /// The names of each meaning, in lower case and without separators.
-const NAMES: [(Meaning, &str); 9] = [
+const NAMES: [(Meaning, &str); 10] = [
     (
         Meaning::Container,
         "meta metadata responsemetadata paging pagination pager page pageinfo pagemeta pagecontext links link cursors \
@@ -60,8 +62,9 @@ const NAMES: [(Meaning, &str); 9] = [
     (
         Meaning::HasMore,
         "hasmore hasnext hasnextpage hasmorepages hasmoreitems hasmoreresults hasmorerecords more moreresults \
-         morerecords moreavailable moreitemsincollection truncated istruncated incompleteresults remainingitemcount",
+         morerecords moreavailable moreitemsincollection remainingitemcount",
     ),
+    (Meaning::IsTruncated, "truncated istruncated incompleteresults"),
     (Meaning::IsLast, "last islast islastpage done"),
     (
         Meaning::RowCount,
@@ -246,7 +249,8 @@ impl PageSigns {
             Meaning::PageCount => self.pages = self.pages.take().max(count()),
             Meaning::IsLast if is_false => self.more = Some(place),
             Meaning::HasMore if is_empty => self.is_flagged_last |= is_false,
-            Meaning::HasMore => self.more = Some(place),
+            Meaning::IsTruncated if is_empty => (),
+            Meaning::HasMore | Meaning::IsTruncated => self.more = Some(place),
             Meaning::NextUrl | Meaning::Next | Meaning::NextToken if is_empty => self.has_empty_next = true,
             Meaning::Next if !is_url => self.token = Some(place),
             Meaning::NextUrl | Meaning::Next => self.next_url = self.next_url.take().or(Some((place, text.to_owned()))),
@@ -259,7 +263,9 @@ impl PageSigns {
 
 /// The error for a list with further pages that cannot be followed.
 pub(super) fn refusal(why: &str) -> String {
-    format!("the response is one page of several: {why}; let a command (`exec`) fetch all pages")
+    format!(
+        "the response is one page of several: {why}; let a command (`exec`) fetch all pages, or set `paged: false` if the response is complete"
+    )
 }
 
 /// A JSON value as text. None for an array or an object.

@@ -125,6 +125,9 @@ pub struct HttpRows {
     /// A JSON pointer to the row within each element.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub item: String,
+    /// `false` says that one response is the whole list, whatever totals or cursors it has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub paged: Option<bool>,
 }
 
 /// Rows of a file.

@@ -109,6 +109,9 @@ async fn a_page_that_cannot_be_followed_is_refused() {
         let from = json!({ "http": { "url": service.url("http"), "items": "/items" } });
         let (code, output) = run(&node, "catalog check", &catalog("c", from));
         assert!(code != 0 && output.contains(cause) && output.contains("`exec`"), "{name}: {output}");
+        let from = json!({ "http": { "url": service.url("http"), "items": "/items", "paged": false } });
+        let (code, output) = run(&node, "catalog check", &catalog("c", from));
+        assert_eq!(code, 0, "{name}: {output}");
     }
 }
 
