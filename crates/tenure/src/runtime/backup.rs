@@ -75,6 +75,7 @@ impl Backups {
         check_documents(&records)?;
         check_readable(&records, nodes)?;
         self.seal(&mut records, check_only).await?;
+        self.check_catalogs(&records).await?;
         if check_only { Ok(ImportView::default()) } else { self.write(export.lineage, &records).await }
     }
 
@@ -83,6 +84,20 @@ impl Backups {
         let mut records = self.open(export, &[])?;
         self.seal(&mut records, false).await?;
         self.write(export.lineage, &records).await
+    }
+
+    /// A different catalog of the same name would own the imported flows, and change or remove them.
+    async fn check_catalogs(&self, records: &ImportRecords) -> Result<(), Refusal> {
+        let Some(prefixes) = records.prefixes(ImportStage::Catalogs) else { return Ok(()) };
+        for (name, action) in records.plan(ImportStage::Catalogs, &self.read(prefixes).await?)? {
+            if let ImportAction::Conflict(what) = action {
+                return Err(Refusal::NotNow(format!(
+                    "this cluster already has a catalog {name}, and its {what} differs; it would change or remove the \
+                     imported flows, so remove it or make it the same, and import again"
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// Decodes the records and opens their secrets.

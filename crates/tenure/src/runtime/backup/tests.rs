@@ -174,7 +174,7 @@ async fn only_a_caller_with_the_secret_can_edit_a_record_with_sealed_secrets() {
     let copy = edited(&export, "\"c.2\"", "\"copy\"");
     let refusal = source.take(&copy, None).await.unwrap_err().to_string();
     assert!(refusal.contains("copy has sealed secrets and does not match its signature"), "{refusal}");
-    source.take(&ExportView { sealing: None, ..copy }, None).await.unwrap();
+    source.take(&ExportView { sealing: None, catalogs: Vec::new(), ..copy }, None).await.unwrap();
     assert!(source.flow("copy").await.has_secret(Secret::is_sealed), "the cluster's own keys do not open it");
 
     source.take(&edited(&export, "\"c.2\"", "\"mine\""), Some(1)).await.unwrap();

@@ -155,6 +155,20 @@ async fn an_import_explains_bad_files_and_missing_secrets_and_can_be_repeated() 
     open.apply(&flow).await;
     expect(open.cli("cluster export -f clear.json"), 0, "the keys in the export are in clear");
 
+    // Another catalog of the same name would remove the imported flows.
+    let other = Node::start_with(&[("TENURE_SECRET", OLD_SECRET)], "").await;
+    let mut template = node::flow(node::ingest(), node::increasing(), json!({ "seq": "/seq" }));
+    template["id"] = json!("other.${id}");
+    other.write(
+        "other.json",
+        json!({ "catalog": "c", "from": { "file": { "path": "rows.json" } }, "flow": template }).to_string(),
+    );
+    other.write("rows.json", "[]");
+    other.cli("apply -f other.json");
+    other.write("backup.json", &export);
+    expect(other.cli("cluster import -f backup.json"), 4, "already has a catalog c");
+    assert!(other.api.flows().await.expect("the flows").is_empty());
+
     // This import is interrupted after its catalogs.
     let target = Node::start_with(&[("TENURE_SECRET", &format!("{NEW_SECRET} {OLD_SECRET}"))], "").await;
     let (catalogs, _) = export.split_once(r#""flows":[{"name""#).expect("the flows follow the catalogs");
