@@ -75,7 +75,8 @@ spec:
             - { name: TENURE_STORE, value: {{ .Values.store | quote }} }
             {{- if eq .Values.store "embedded" }}
             - { name: TENURE_JOIN, value: "{{ $peers }}:7071" }
-            - { name: TENURE_BOOTSTRAP_EXPECT, value: {{ .Values.replicas | quote }} }
+            {{- /* At most 3, so that scaling does not change the pod template and restart the pods. */}}
+            - { name: TENURE_BOOTSTRAP_EXPECT, value: {{ min 3 .Values.replicas | quote }} }
             {{- end }}
             {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}

@@ -398,7 +398,7 @@ async fn an_ecs_server_whose_volume_is_deleted_with_its_task_leaves_the_cluster_
             ("TENURE_API", "0.0.0.0:7070"),
             ("TENURE_PEER", "0.0.0.0:7071"),
             ("TENURE_JOIN", "fargate:7071,anonymous:7071,kept1:7071,kept2:7071,kept3:7071"),
-            ("TENURE_BOOTSTRAP_EXPECT", "5"),
+            ("TENURE_BOOTSTRAP_EXPECT", "3"),
             (METADATA_VARIABLE, &(endpoint.url("http") + "v4")),
         ];
         container.env.extend(variables.map(|(name, value)| (name.to_owned(), value.to_owned())));
