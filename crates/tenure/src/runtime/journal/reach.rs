@@ -24,7 +24,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// A table that is not opened yet.
 enum Table<'a> {
     Postgres(Login, &'a str),
-    DynamoDb(DynamoDb, &'a str),
+    DynamoDb(Box<DynamoDb>, &'a str),
 }
 
 impl Table<'_> {
@@ -32,7 +32,7 @@ impl Table<'_> {
         Ok(match self {
             Table::Postgres(login, name) => Arc::new(Postgres::open(Arc::clone(login), name, scale).await?),
             Table::DynamoDb(client, name) => {
-                Arc::new(dynamodb::DynamoDbTable::open(client.clone(), name, scale.rpc_timeout()).await?)
+                Arc::new(dynamodb::DynamoDbTable::open(DynamoDb::clone(client), name, scale.rpc_timeout()).await?)
             }
         })
     }
@@ -81,7 +81,7 @@ fn find<'a>(
         config::JournalDatabase::DynamoDb(dynamodb) => {
             let client = dynamodb.client(scale.apply(CONNECT_TIMEOUT))?;
             let place = format!("{}, table {}", client.host(), dynamodb.table);
-            Ok((Table::DynamoDb(client, &dynamodb.table), place))
+            Ok((Table::DynamoDb(Box::new(client), &dynamodb.table), place))
         }
     }
 }
