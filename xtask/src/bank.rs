@@ -63,7 +63,7 @@ const UNOPTIMISED: [&str; 4] =
 const SEEDS: u64 = 1_000;
 
 /// There are so many at least.
-const BUGS_MIN: usize = 122;
+const BUGS_MIN: usize = 148;
 
 struct Bug {
     name: String,
