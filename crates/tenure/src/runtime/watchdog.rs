@@ -97,7 +97,7 @@ mod tests {
     #[test]
     fn threads_that_take_no_turn_are_noticed_once_and_believed_again_when_they_do() {
         let (runtime, mut pulse) = blocked();
-        let began = clock::now();
+        let began = pulse.asked;
         assert_eq!(listen_until(&mut pulse, began, SILENCE_MAX), Beat::Heard);
         let later = began.after(SILENCE_MAX);
         assert_eq!(pulse.listen(later.after(Duration::from_secs(1))), Beat::Stopped);
