@@ -70,7 +70,7 @@ impl DynamoDbStore {
     /// # Errors
     /// No region is known, or an AWS setting is invalid.
     pub fn client(&self, connect_timeout: Duration) -> Result<DynamoDb, String> {
-        DynamoDb::new(http::aws(connect_timeout)?, self.region.as_deref(), self.endpoint.as_deref())
+        DynamoDb::new(http::aws(connect_timeout), self.region.as_deref(), self.endpoint.as_deref())
             .and_then(|client| client.with_role(self.role_arn.as_deref()))
             .map_err(|error| error.to_string())
     }

@@ -35,12 +35,10 @@ pub fn public() -> ClientBuilder {
     client(authority::client_of_the_system())
 }
 
-/// This process's credentials of AWS, and the clients for its requests. Nothing is looked for before the first request.
-///
-/// # Errors
-/// None: an invalid proxy or CA bundle is reported at the first use.
-pub fn aws(connect_within: Duration) -> Result<Provider, String> {
-    Ok(Provider::configured(Environment::of_this_process(), connect_within))
+/// This process's credentials of AWS, and the clients for its requests. Nothing is looked for before the first request,
+/// so an invalid proxy or CA bundle is reported then.
+pub fn aws(connect_within: Duration) -> Provider {
+    Provider::configured(Environment::of_this_process(), connect_within)
 }
 
 /// Why a call failed, without the layers through which the error came.
