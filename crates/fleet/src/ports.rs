@@ -1,8 +1,10 @@
 //! Loopback ports that a node can have again after it was killed.
 
 use std::{
+    collections::VecDeque,
     io,
     net::{SocketAddr, TcpListener},
+    sync::{Mutex, PoisonError},
 };
 
 use tenure_core::moment::Dice;
@@ -11,6 +13,11 @@ use tenure_core::moment::Dice;
 const LOWEST: u64 = 12_000;
 /// The usual lowest port of outgoing connections, where the system does not tell.
 const EPHEMERAL: u64 = 32_768;
+/// So many of the latest ports are not given out again. It is less than the smallest range that is searched.
+const REMEMBERED: usize = 900;
+
+/// The latest ports of all searches in this process. A port looks free until its node has started, and while that is down.
+static GIVEN: Mutex<VecDeque<u64>> = Mutex::new(VecDeque::new());
 
 /// Loopback addresses that are free now. They lie below the range from which the system picks ports
 /// for outgoing connections: a node that is restarted finds its port free although thousands of
@@ -32,10 +39,13 @@ impl Ports {
     /// The next free one. Errors if a thousand attempts find none.
     pub fn free(&mut self) -> io::Result<SocketAddr> {
         let span = self.ephemeral.saturating_sub(LOWEST).max(1);
+        let mut given = GIVEN.lock().unwrap_or_else(PoisonError::into_inner);
         for _ in 0..1_000 {
             let port = LOWEST + self.dice.below(span);
             let address = SocketAddr::from(([127, 0, 0, 1], port as u16));
-            if TcpListener::bind(address).is_ok() {
+            if !given.contains(&port) && TcpListener::bind(address).is_ok() {
+                given.truncate(REMEMBERED - 1);
+                given.push_front(port);
                 return Ok(address);
             }
         }
@@ -53,6 +63,12 @@ fn ephemeral() -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn no_port_is_given_twice_before_it_is_bound() {
+        let ports: std::collections::BTreeSet<_> = (0..600).map(|_| Ports::new().unwrap().free().unwrap()).collect();
+        assert_eq!(ports.len(), 600);
+    }
 
     #[test]
     fn a_free_port_can_be_had_and_is_not_one_for_outgoing_connections() {
