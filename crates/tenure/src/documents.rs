@@ -1,11 +1,11 @@
-//! Flows and catalogs as people write them: YAML or JSON, one or many, from files, directories,
-//! standard input or a request's body. Everything that is wrong is named with its place.
+//! Reads flow and catalog documents: YAML or JSON, one or many, from files, directories, standard input or a request
+//! body. Every error is reported with its file, line and column.
 //!
 //! ```text
 //!   text --split--> one document's text --tree--> spanned tree --diagnosis--> Document --check--> Spec
 //! ```
 //!
-//! JSON takes a short cut past the tree, and comes back to it only when something is wrong.
+//! For speed, JSON is deserialised directly. The tree is built only if the JSON document has an error.
 
 mod catalog;
 pub(crate) mod diagnosis;
@@ -37,43 +37,43 @@ use split::Piece;
 pub use template::Template;
 use tree::Node;
 
-/// A good document, and where it stands.
+/// A valid flow document and its location.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Found {
-    /// The document, checked.
+    /// The validated document.
     pub spec: Spec,
-    /// Where it stands.
+    /// The location of the document in its file.
     pub place: TextLocation,
 }
 
-/// What was read: the good documents, and everything that is wrong with the others.
+/// The result of reading documents: the valid ones, and all errors in the others.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Gathered {
-    /// The good flows, in the order they were found.
+    /// The valid flows, in the order in which they were read.
     pub found: Vec<Found>,
-    /// The good catalogs.
+    /// The valid catalogs.
     pub catalogs: Vec<FoundCatalog>,
-    /// What is wrong with the others.
+    /// The errors in the invalid documents.
     pub mistakes: Vec<Mistake>,
-    /// Files of directories that were not read, because their names end differently.
+    /// Files in the given directories that were skipped because of their extension.
     pub passed_over: Vec<PathBuf>,
 }
 
-/// The longest file of documents.
+/// Maximum size of a file of documents.
 const MAX_FILE_BYTES: usize = 128 * 1024 * 1024;
-/// The most JSON documents in one file or request.
+/// Maximum number of JSON documents in one file or request.
 pub const MAX_DOCUMENTS: usize = 2_000_000;
 
-/// Endings of files that are read from a directory.
+/// The extensions of the files that are read from a directory.
 const ENDINGS: [&str; 5] = ["yaml", "yml", "json", "ndjson", "jsonl"];
 
 impl Gathered {
-    /// Reads all of these: files, directories (every `.yaml`, `.yml`, `.json`, `.ndjson` and
-    /// `.jsonl` file in them, in the order of their names), or `-` for standard input.
+    /// Reads the given paths: files, directories (every `.yaml`, `.yml`, `.json`, `.ndjson` and `.jsonl` file in them,
+    /// sorted by name), or `-` for standard input.
     ///
     /// # Errors
-    /// A file that cannot be read, with its name. What is wrong *in* the files is in
-    /// [`Gathered::mistakes`], ids that occur twice included.
+    /// Fails with the file's name if a file cannot be read. Errors in the contents, including duplicate IDs, are
+    /// collected in [`Gathered::mistakes`] instead.
     pub fn from_paths(paths: &[String]) -> io::Result<Gathered> {
         let mut all = Gathered::default();
         for path in paths {
@@ -85,7 +85,7 @@ impl Gathered {
         Ok(all)
     }
 
-    /// Reads one text; whether it is JSON shows in its first character.
+    /// Reads the documents in one text. Its first characters decide whether it is parsed as JSON or YAML.
     pub fn from_text(name: &str, text: &str) -> Gathered {
         let name: Arc<str> = name.into();
         let (pieces, broken) = split::split(text);
@@ -110,12 +110,12 @@ impl Gathered {
         self.passed_over.extend(other.passed_over);
     }
 
-    /// Takes out documents whose id occurred before, and complains about each.
+    /// Removes documents whose ID has already been used, and records an error for each.
     pub fn find_twins(&mut self) {
         let mut first: HashMap<String, TextLocation> = HashMap::with_capacity(self.found.len());
         let mut is_first = |what: String, place: &TextLocation| {
             let Some(before) = first.get(&what) else { return first.insert(what, place.clone()).is_none() };
-            let message = format!("the {what} is given twice in one apply; first at {before}");
+            let message = format!("the {what} is defined twice; the first definition is at {before}");
             self.mistakes.push(Mistake { place: place.clone(), message, shown: None, width: 1 });
             false
         };
@@ -124,30 +124,30 @@ impl Gathered {
     }
 }
 
-/// Reads one JSON document that stands by itself, as in a request.
+/// Reads a single JSON flow document, such as a request body.
 ///
 /// # Errors
-/// Everything that is wrong with it. Lines are counted from `line`.
+/// Returns all errors in the document. Line numbers start at `line`.
 pub fn from_json(name: &str, line: usize, text: &str) -> Result<Spec, Vec<Mistake>> {
     let flow = |mut all: Gathered| all.found.pop().map(|found| found.spec);
-    only(name, line, text, flow, "expected a flow, found a catalog; that is put to /v1/catalogs/NAME")
+    only(name, line, text, flow, "expected a flow, found a catalog; send catalogs with PUT /v1/catalogs/NAME")
 }
 
-/// Reads a JSON document that has no mistake. It is much faster than finding out what is wrong with one.
+/// Reads a JSON flow document, or returns `None` if it is invalid. This is much faster than locating its errors.
 pub fn good_json(text: &str) -> Option<Spec> {
     checked(serde_json::from_str(text).ok()?).ok()
 }
 
-/// Reads one JSON document of a catalog.
+/// Reads a single JSON catalog document.
 ///
 /// # Errors
-/// Everything that is wrong with it.
+/// Returns all errors in the document.
 pub fn catalog_from_json(name: &str, text: &str) -> Result<CatalogDocument, Vec<Mistake>> {
     let catalog = |mut all: Gathered| all.catalogs.pop().map(|found| found.document);
     only(name, 1, text, catalog, "expected a catalog, found a flow")
 }
 
-/// The one document of a text, if it is of the kind that `wanted` takes.
+/// Reads a text that must contain exactly one document, of the kind that `wanted` extracts.
 fn only<T>(
     name: &str,
     line: usize,
@@ -158,18 +158,18 @@ fn only<T>(
     let piece = Piece { text, line, column: 1, json: true };
     let all = read_piece(&name.into(), &piece)?;
     let found = match all.found.len() + all.catalogs.len() {
-        0 => Err("there is no document here"),
+        0 => Err("expected a document, found nothing"),
         1 if !text.trim_start().starts_with(['[', '-']) => wanted(all).ok_or(other_kind),
-        // One of several would be used, and the others forgotten.
+        // Accepting a list would use one of its documents and silently ignore the others.
         _ => Err("expected one document, found a list"),
     };
     found.map_err(|message| vec![whole(&name.into(), &piece, message)])
 }
 
-/// Cuts a JSON array, or JSON documents one after another, into its documents, each with its line.
+/// Splits a JSON array, or a sequence of JSON values, into its documents, each with its line number.
 ///
 /// # Errors
-/// Malformed JSON. Nothing of it was used.
+/// Fails if the JSON is malformed. No document is returned in that case.
 pub fn cut_json<'t>(name: &str, text: &'t str) -> Result<Vec<(usize, &'t str)>, Mistake> {
     let (pieces, broken) = split::split_json(text);
     match broken {
@@ -215,7 +215,7 @@ fn as_text(bytes: Vec<u8>) -> io::Result<String> {
     })
 }
 
-/// All files there.
+/// Adds `path` to `files` or, if it is a directory, all files below it.
 fn walk(path: &Path, files: &mut Vec<PathBuf>) -> io::Result<()> {
     let at = |e: io::Error| named(&path.display().to_string(), &e);
     if fs::metadata(path).map_err(at)?.is_dir() {
@@ -230,7 +230,7 @@ fn walk(path: &Path, files: &mut Vec<PathBuf>) -> io::Result<()> {
 
 fn named(name: &str, error: &io::Error) -> io::Error {
     let why = match error.kind() {
-        io::ErrorKind::InvalidData => "it is not UTF-8 text".to_owned(),
+        io::ErrorKind::InvalidData => "the file is not UTF-8 text".to_owned(),
         _ => error.to_string(),
     };
     io::Error::new(error.kind(), format!("{name}: {why}"))
@@ -260,7 +260,8 @@ fn read_piece(name: &Arc<str>, piece: &Piece<'_>) -> Result<Gathered, Vec<Mistak
     if mistakes.is_empty() { Ok(all) } else { Err(with_lines(mistakes)) }
 }
 
-/// What is wrong with a document that is JSON, but holds characters that YAML has no place for.
+/// Finds the errors in a JSON document that the YAML parser cannot read, because it contains characters that YAML
+/// forbids.
 fn told_by_json(name: &Arc<str>, piece: &Piece<'_>) -> Option<Vec<Mistake>> {
     match serde_json::from_str::<Document>(piece.text) {
         _ if !piece.json => None,
@@ -294,16 +295,16 @@ fn checked(document: Document) -> Result<Spec, Vec<SpecProblem>> {
     document.check()
 }
 
-/// What holds for any document that people give.
+/// Checks the size limit and the rules about secrets, which apply to flows and catalogs alike.
 fn storable(document: &(impl Serialize + HasSecrets)) -> Result<(), SpecProblem> {
     let is_the_clusters = |secret: &Secret| matches!(secret, Secret::Env(name) if name == CLUSTER_VARIABLE);
     let length = serde_json::to_vec(document).map_or(0, |json| json.len());
     let message = if length > DOCUMENT_MAX {
-        format!("the document is too long: {length} bytes as JSON; at most {DOCUMENT_MAX}")
+        format!("the document is too long: {length} bytes as JSON; the limit is {DOCUMENT_MAX}")
     } else if !document.has_secret(|secret| secret.is_sealed() || is_the_clusters(secret)) {
         return Ok(());
     } else if document.has_secret(Secret::is_sealed) {
-        // Else a caller could have a secret that they cannot read sent to an address of their own.
+        // Otherwise a caller could copy a sealed secret that they cannot read, and have it sent to their own server.
         "a `sealed` secret cannot be applied; give the secret itself as { value: SECRET }".to_owned()
     } else {
         format!("{CLUSTER_VARIABLE} is the cluster's secret, which flows and catalogs may not read")

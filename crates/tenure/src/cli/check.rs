@@ -1,4 +1,4 @@
-//! `tenure check`: flow documents, without a cluster.
+//! `tenure check`: validates flow and catalog documents without a cluster.
 
 use clap::Args;
 
@@ -9,14 +9,14 @@ use crate::documents::Gathered;
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
-  tenure check feeds.yaml      what is wrong with file:line:column, and what would be right
-  tenure check feeds/          every .yaml, .yml, .json, .ndjson and .jsonl file in it
-  generate | tenure check -    standard input";
+  tenure check feeds.yaml      report every error with its file, line and column
+  tenure check feeds/          check every .yaml, .yml, .json, .ndjson and .jsonl file in a directory
+  generate | tenure check -    check standard input";
 
-/// What to check.
+/// The arguments of `tenure check`.
 #[derive(Args)]
 pub(super) struct Check {
-    /// Files, directories, or - for standard input.
+    /// Files or directories with documents, or - for standard input.
     #[arg(required = true, value_name = "FILE")]
     files: Vec<String>,
 }
@@ -31,7 +31,7 @@ impl Check {
             (0, _) => Err(Failure::no_document(&self.files)),
             (n, Format::Json | Format::Ndjson) => show::json(format, &json!({ "documents": n })),
             (n, Format::Table) => {
-                show::line(format!("{}, nothing wrong", show::count(n, "document")))?;
+                show::line(format!("{}, no errors", show::count(n, "document")))?;
                 wording::warn(&all.found);
                 machines::warn_of_files(&all.found);
                 Ok(())

@@ -1,5 +1,6 @@
-//! `tenure explain`: what is promised for a flow, and why. The promises follow from the document,
-//! so no cluster is needed. If one answers and runs the flow, what it reports can withdraw a promise.
+//! `tenure explain`: prints a flow's delivery guarantees and the reasons for them. The guarantees follow from the
+//! document, so no cluster is needed. If a cluster is reachable and runs the flow, a problem that it reports can
+//! withdraw a guarantee.
 
 mod doubts;
 
@@ -19,21 +20,21 @@ use tenure_core::{
 use super::{Ask, failure::Failure, format::Format, show};
 use crate::documents::Gathered;
 
-/// How long a line of explanation may be.
+/// Maximum width of a line of explanation, in characters.
 const WIDTH: usize = 90;
 
-/// What to explain.
+/// The arguments of `tenure explain`.
 #[derive(Args)]
 pub(super) struct Explain {
-    /// Files, directories, or - for standard input.
+    /// Files or directories with flow documents, or - for standard input.
     #[arg(required_unless_present = "reasons", value_name = "FILE")]
     files: Vec<String>,
-    /// Explain every reason code instead: what it means, and what to do.
+    /// List every reason code with its meaning and remedy, instead of explaining a flow.
     #[arg(long, conflicts_with = "files")]
     reasons: bool,
 }
 
-/// One flow, explained.
+/// The explanation of one flow, as `--output json` prints it.
 #[derive(Serialize)]
 struct Explained {
     id: String,
@@ -99,7 +100,7 @@ fn explain(spec: &Spec) -> Explained {
 }
 
 impl Explained {
-    /// Replaces the promise about the data.
+    /// Replaces the delivery guarantee with an explanation of why it cannot be confirmed.
     fn withdraw(&mut self, doubt: doubts::Doubt) {
         let because = match doubt {
             doubts::Doubt::Suspected(why) => why,
@@ -124,7 +125,7 @@ impl Explained {
     }
 }
 
-/// A sentence, cut into lines that fit beside their names.
+/// Wraps a sentence into lines of at most [`WIDTH`] characters.
 fn wrapped(text: &str) -> Vec<String> {
     let mut lines = vec![String::new()];
     for word in text.split(' ') {
@@ -154,80 +155,95 @@ fn data(spec: &Spec, promise: Promise) -> String {
         return format!("{}\nbecause {}", promise.replay, replay_because(spec, promise));
     }
     let (how_often, repeats) = match (promise.fencing, order(spec)) {
-        (Fencing::Enforced, PositionOrder::Increasing) => {
-            ("exactly once", "positions rise, so a body that is sent again unchanged is dropped as a repeat")
-        }
+        (Fencing::Enforced, PositionOrder::Increasing) => (
+            "exactly once",
+            "positions increase, so the records of a body that is sent again unchanged are dropped as repeats",
+        ),
         (Fencing::Enforced, PositionOrder::Opaque) => {
-            ("at least once", "repeats are dropped only with `order: increasing`")
+            ("at least once", "repeated records are dropped only with `order: increasing`")
         }
-        (Fencing::LeaseOnly, _) => ("at least once", "this sink keeps no position with its data, so repeats may pass"),
+        (Fencing::LeaseOnly, _) => {
+            ("at least once", "this sink does not store the position with the data, so it may receive a record twice")
+        }
     };
     format!(
-        "{how_often}, if the sender repeats each POST until it gets 204\nbecause a POST is answered when the sink has its records; {repeats}"
+        "{how_often}, if the sender retries each POST until it gets 204\nbecause the response is sent only \
+         after the sink has the records; {repeats}"
     )
 }
 
 fn replay_because(spec: &Spec, promise: Promise) -> String {
     match (pointer(spec), &spec.sink) {
         (Some(at), Sink::Http(_)) => format!(
-            "each record carries its position at {at:?}, and the cluster's store is told once a second how far the receiver is"
+            "each record has its position at {at:?}, and the position that the receiver has accepted is \
+             saved in the cluster's store once a second"
         ),
         (_, Sink::Stdout(_)) => {
-            "the stdout sink keeps no position, so a new holder cannot know where the last one was".to_owned()
+            "the stdout sink stores no position, so a new holder cannot know where the previous one stopped".to_owned()
         }
         (Some(at), _) if promise.replay == Replay::Depends => format!(
-            "each record carries its position at {at:?}, but {} does not use {{position}}; {}",
+            "each record has its position at {at:?}, but {} does not use {{position}}; {}",
             ask(spec),
             match order(spec) {
                 PositionOrder::Increasing =>
-                    "positions rise, so what the feed sends again is dropped: what it sends is stored exactly once",
+                    "positions increase, so repeated records are dropped, and each record that the feed \
+                     sends is stored exactly once",
                 PositionOrder::Opaque =>
-                    "positions are opaque, so what the feed sends again is stored again: what it sends is stored at least once",
+                    "positions are opaque, so repeated records are stored again, and each record that the \
+                     feed sends is stored at least once",
             }
         ),
         (Some(at), _) => format!(
-            "each record carries its position at {at:?}, and the {} sink stores it in the data's own transaction; a record that has nothing there can be stored twice",
+            "each record has its position at {at:?}, and the {} sink stores it in the same transaction as \
+             the data; a record without a position can be stored twice",
             spec.sink.kind()
         ),
-        (None, _) => "the codec names no position; give `codec: { ndjson: { position: POINTER } }` if the feed has one"
-            .to_owned(),
+        (None, _) => {
+            "the codec defines no position; set `codec: { ndjson: { position: POINTER } }` if the feed has one"
+                .to_owned()
+        }
     }
 }
 
 fn fencing_because(spec: &Spec) -> &'static str {
     match spec.sink {
         Sink::Postgres(_) | Sink::Sqlite(_) | Sink::MongoDb(_) => {
-            "every transaction checks and advances this flow's row in tenure_flow_fence, and a new holder raises it before it reads"
+            "every transaction checks and advances this flow's row in tenure_flow_fence, and a new holder \
+             raises the token in that row before it reads the feed"
         }
-        Sink::Http(_) => "a receiver checks no token",
-        Sink::Stdout(_) => "standard output cannot refuse a writer",
+        Sink::Http(_) => "an HTTP receiver does not check the fencing token",
+        Sink::Stdout(_) => "standard output cannot reject a writer",
     }
 }
 
 fn readers(one: bool) -> &'static str {
     if one {
-        "the upstream takes one connection (`readers: one`), so the old holder must have let go before the new one connects"
+        "the upstream accepts only one connection (`readers: one`), so the old holder must disconnect before \
+         the new one connects"
     } else {
-        "the upstream takes any number of connections; give `source.readers: one` if it does not"
+        "the upstream is assumed to accept several connections; set `source.readers: one` if it does not"
     }
 }
 
 fn doubt(on: OnLeaseLoss, spec: &Spec, promise: Promise) -> String {
     let given = spec.supervision.on_lease_loss.is_some();
-    let chosen = if given { "as the document says" } else { "by default" };
+    let chosen = if given { "set in the document" } else { "by default" };
     match on {
         OnLeaseLoss::RideThrough => format!(
-            "{on} ({chosen}): a holder that cannot reach the cluster goes on, and each commit still proves to the sink that it may\n\
-             for a moment two holders may read the feed; only one of them can store"
+            "{on} ({chosen}): a holder that cannot reach the cluster keeps running the flow, and the sink \
+             still checks its fencing token in every commit\ntwo holders may briefly read the feed, but only \
+             one of them can store records"
         ),
         OnLeaseLoss::Stop => {
             let why = match (promise.fencing, promise.one_reader) {
-                (Fencing::LeaseOnly, _) => "the sink cannot tell a stale holder from the right one",
-                (Fencing::Enforced, true) => "the upstream takes one connection",
-                (Fencing::Enforced, false) => "it was asked for",
+                (Fencing::LeaseOnly, _) => "the sink cannot tell a stale holder from the current one",
+                (Fencing::Enforced, true) => "the upstream accepts only one connection",
+                (Fencing::Enforced, false) => "the document requires it",
             };
             format!(
-                "{on} ({chosen}): a holder that cannot reach the cluster stops before its session can have ended, because {why}\nan outage of the cluster's store that outlasts a session stops the feed"
+                "{on} ({chosen}): a holder that cannot reach the cluster stops the flow before its session \
+                 can expire, because {why}\nan outage of the cluster's store that lasts longer than the \
+                 session TTL interrupts the feed"
             )
         }
     }
@@ -235,65 +251,93 @@ fn doubt(on: OnLeaseLoss, spec: &Spec, promise: Promise) -> String {
 
 fn gaps(on: OnLeaseLoss) -> String {
     let timing = Timing::default();
-    let session = format!("its session ends ({} with the default --session-ttl)", show::span(timing.ttl));
+    let session = format!("its session expires ({} with the default --session-ttl)", show::span(timing.ttl));
     let until = match on {
-        OnLeaseLoss::RideThrough => format!("the others find its process gone or, if they cannot, {session}"),
+        OnLeaseLoss::RideThrough => {
+            format!("the servers detect that its process is gone or, if they cannot, until {session}")
+        }
         OnLeaseLoss::Stop => session,
     };
     format!(
-        "without a reader for as long as a reconnect takes when it is moved; when its node dies, until {until}, and somebody else connects"
+        "after a planned move, the feed has no reader for as long as a reconnect takes; after its node dies, \
+         it has none until {until}, and another node connects"
     )
 }
 
 fn notes(spec: &Spec, promise: Promise) -> Vec<String> {
     let mut notes = Vec::new();
     if promise.replay == Replay::Depends && spec.source.ingest.is_none() {
-        notes.push(format!("if the feed can go on from a position, put {{position}} into {}", ask(spec)));
+        notes.push(format!("if the feed can resume from a position, put {{position}} into {}", ask(spec)));
     }
     if promise.replay == Replay::Resumes && order(spec) == PositionOrder::Opaque {
-        notes.push("positions are opaque: if the feed sends the record at {position} again, it is stored again; give `position: { at: .., order: increasing }` if positions rise".to_owned());
+        notes.push(
+            "positions are opaque: if the feed sends the record at {position} again, it is stored again; set \
+             `position: { at: .., order: increasing }` if positions increase"
+                .to_owned(),
+        );
     }
     if promise.replay == Replay::FireAndForget {
-        notes.push("what the upstream sends while nobody reads is gone; Tenure cannot bring it back".to_owned());
+        notes.push(
+            "records that the upstream sends while no node is connected are lost, because the feed cannot be resumed"
+                .to_owned(),
+        );
     }
     match &spec.sink {
         Sink::Sqlite(sqlite) => notes.extend([
             format!(
-                "{} is one file: a process that is frozen inside a transaction stalls it for everybody who writes to it, and nothing remote can end that",
+                "{} is a single file: a process that freezes inside a transaction blocks every other writer, \
+                 and no other node can end that transaction",
                 sqlite.path
             ),
             ONE_MACHINE.to_owned(),
         ]),
         Sink::Postgres(_) => {
-            notes.push("a holder frozen inside a transaction is ended by the next one's claim, within half a second".to_owned());
-            notes.push("`sslmode` in the connection string means what it means to psql: `verify-full` checks whose server it is; `require`, or none, does so only if `sslrootcert` is given".to_owned());
+            notes.push("if a holder freezes inside a transaction, the next holder's claim terminates that transaction \
+                within half a second".to_owned());
+            notes.push("`sslmode` in the connection string works as in psql: `verify-full` verifies the server's \
+                identity; `require`, or none, does so only if `sslrootcert` is given".to_owned());
         }
         Sink::MongoDb(sink) => notes.extend([
-            "it needs transactions: a replica set (one member is enough), a sharded cluster, or Amazon DocumentDB 5.0 or later (not elastic)",
-            "a holder frozen inside a transaction is ended by the next one's claim within two seconds if all nodes use one user, else by the server after a minute",
+            "this sink requires transactions: a replica set (one member is enough), a sharded cluster, or \
+             Amazon DocumentDB 5.0 or later (not elastic)",
+            "if a holder freezes inside a transaction, the next holder's claim aborts that transaction \
+             within two seconds, provided that all nodes log in as the same user; otherwise the server aborts \
+             it after a minute",
             match sink.on_conflict {
-                None => "a record whose `_id` or unique key is already stored is rejected, and a hundred in a row stop the flow; `on_conflict: skip` or `update` changes that",
-                Some(OnConflict::Skip) => "`on_conflict: skip`: a record whose `_id` or unique key is already stored is left out",
+                None => "a record whose `_id` or unique key is already stored is rejected, and 100 such records in a \
+                    row stop the flow; set `on_conflict: skip` or `update` to change that",
+                Some(OnConflict::Skip) => "`on_conflict: skip`: a record whose `_id` or unique key is already stored is skipped",
                 Some(OnConflict::Update) if sink.fields.is_empty() => "`on_conflict: update`: a record replaces the document with the same `_id` or unique key",
                 Some(OnConflict::Update) => "`on_conflict: update`: a record sets the flow's fields in the document with the same `_id` or unique key, and keeps the others",
             },
         ].map(str::to_owned)),
         Sink::Http(_) => notes.push("records that the codec cannot read are not sent, and are kept in `rejected/` in the data directory of the node".to_owned()),
-        Sink::Stdout(_) => notes.push("the records go to the standard output of whichever node has the flow".to_owned()),
+        Sink::Stdout(_) => notes.push("the records go to the standard output of the node that runs the flow".to_owned()),
     }
     if spec.resumes_by_event_id() {
-        notes.push("the position is sent as Last-Event-ID; an upstream that has forgotten it does not say so, and events without an id of their own may be stored again".to_owned());
+        notes.push(
+            "the position is sent as Last-Event-ID; an upstream that no longer knows that ID does not report it, \
+             and events without an ID of their own may be stored again"
+                .to_owned(),
+        );
     } else if spec.source.http.is_some() && promise.replay == Replay::FireAndForget {
-        notes.push("an answer that ends is asked for again, and what it repeats is stored again".to_owned());
+        notes.push(
+            "when a response ends, the request is repeated, and records that the upstream sends again are stored again"
+                .to_owned(),
+        );
     }
     if spec.source.exec.is_some() {
         notes.push(
-            "the command must be listed in tenure.toml of every node that may run the flow; it runs once per holder"
+            "the command must be listed in the tenure.toml of every node that may run the flow; each holder \
+             starts it again"
                 .to_owned(),
         );
     }
     if spec.supervision.freshness.is_none() {
-        notes.push("no freshness is given: a feed that is connected and silent counts as running".to_owned());
+        notes.push(
+            "`supervision.freshness` is not set, so a feed that is connected but sends nothing gets no warning"
+                .to_owned(),
+        );
     }
     notes
 }
@@ -305,7 +349,7 @@ fn order(spec: &Spec) -> PositionOrder {
     }
 }
 
-/// Where the position can be put.
+/// Returns the parts of the source where `{position}` can be used.
 fn ask(spec: &Spec) -> &'static str {
     match spec.source.kind() {
         "websocket" => "the url or the hello",
@@ -336,7 +380,7 @@ mod tests {
     fn a_resuming_feed_into_a_database_is_promised_exactly_once() {
         let text = said(SQLITE, SEQ, "{ tcp: { address: \"h:1\", hello: \"{position}\" } }");
         assert!(text.starts_with("a: tcp -> ndjson -> sqlite\n  data          exactly once"), "{text}");
-        assert!(plain(&text).contains("frozen inside a transaction stalls it for everybody"), "{text}");
+        assert!(plain(&text).contains("freezes inside a transaction blocks every other writer"), "{text}");
         assert!(plain(&text).contains("an SQLite file belongs to one machine"), "{text}");
         assert!(text.contains("ride_through (by default)"), "{text}");
         assert!(!plain(&text).contains("does not use {position}"), "{text}");
@@ -350,7 +394,8 @@ mod tests {
         let rising = "{ ndjson: { position: { at: /seq, order: increasing } } }";
         let rising = plain(&said(SQLITE, rising, "{ exec: { name: x } }"));
         assert!(
-            rising.contains("it depends on the feed") && rising.contains("what it sends is stored exactly once"),
+            rising.contains("it depends on the feed")
+                && rising.contains("each record that the feed sends is stored exactly once"),
             "{rising}"
         );
     }
@@ -372,7 +417,7 @@ mod tests {
     fn a_feed_that_is_not_asked_for_its_position_is_warned_of() {
         let text = said(SQLITE, SEQ, "{ tcp: { address: \"h:1\" }, readers: one }");
         assert!(plain(&text).contains("does not use {position}"), "{text}");
-        assert!(plain(&text).contains("because the upstream takes one connection"), "{text}");
+        assert!(plain(&text).contains("because the upstream accepts only one connection"), "{text}");
     }
 
     #[test]
@@ -385,7 +430,7 @@ mod tests {
             ("{ http: { url: \"https://h/\" } }", rising, "at least"),
         ] {
             let text = plain(&said(sink, codec, "{ ingest: { token: { env: T } } }"));
-            assert!(text.contains(&format!("data {how_often} once, if the sender repeats")), "{text}");
+            assert!(text.contains(&format!("data {how_often} once, if the sender retries")), "{text}");
         }
     }
 }

@@ -1,11 +1,11 @@
-//! Documents that mean something else than they seem to say.
+//! Warns about documents that are valid but probably do not mean what their author intended.
 
 use tenure_core::flow::Spec;
 
 use super::failure::note;
 use crate::documents::Found;
 
-/// Says so of each text for an upstream that ends with the characters `\n`: YAML knows them in double quotes only.
+/// Warns if a message to an upstream ends with a literal backslash and `n`. YAML interprets `\n` only in double quotes.
 pub(super) fn warn(found: &[Found]) {
     let mut all = found.iter().filter_map(|found| Some((found, unquoted(&found.spec)?)));
     if let Some((Found { spec, place }, text)) = all.next() {
@@ -14,8 +14,8 @@ pub(super) fn warn(found: &[Found]) {
             others => format!(" (and {others} more)"),
         };
         note(&format!(
-            "{place}: {}{others} sends {text} with a backslash and a letter at its end; a line break in YAML needs double \
-             quotes: \"..\\n\"",
+            "{place}: {}{others} sends {text}, which ends with a literal backslash and a letter; for a line \
+             break, use double quotes in YAML: \"..\\n\"",
             spec.id
         ));
     }

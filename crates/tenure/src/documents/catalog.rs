@@ -1,4 +1,4 @@
-//! A document with the key `catalog`.
+//! Reads catalog documents, which are recognised by the key `catalog`.
 
 use std::sync::Arc;
 
@@ -10,12 +10,12 @@ use super::{
     tree::{Node, Value},
 };
 
-/// A good catalog, and where it stands.
+/// A valid catalog document and its location.
 #[derive(Clone, PartialEq, Debug)]
 pub struct FoundCatalog {
-    /// The document, checked as far as that goes without rows.
+    /// The document, validated as far as is possible without rows.
     pub document: CatalogDocument,
-    /// Where it stands.
+    /// The location of the document in its file.
     pub place: TextLocation,
 }
 

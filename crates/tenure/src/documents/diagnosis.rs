@@ -1,4 +1,4 @@
-//! Reads a typed value out of a tree, and when it cannot, says where and what would be right.
+//! Deserialises a typed value from a tree. An error has a location and says what was expected there.
 
 use std::fmt;
 
@@ -12,7 +12,7 @@ use super::{
     tree::{Key, Node, Value},
 };
 
-/// Reads the value that the tree holds.
+/// Deserialises the value in the tree, and stops at the first error.
 pub(crate) fn read<T: DeserializeOwned>(node: &Node) -> Result<T, Fault> {
     T::deserialize(Reader(node)).map_err(|trouble| {
         let trouble = trouble.at(node.spot);
@@ -20,7 +20,7 @@ pub(crate) fn read<T: DeserializeOwned>(node: &Node) -> Result<T, Fault> {
     })
 }
 
-/// An error that gets its spot from the innermost reader it passes.
+/// A deserialisation error. Its location is set by the innermost reader that it passes through.
 #[derive(Debug)]
 struct Trouble {
     spot: Option<LineColumn>,
@@ -84,7 +84,7 @@ fn found_words(found: &Unexpected<'_>) -> String {
         Unexpected::Map => "a mapping".to_owned(),
         Unexpected::Seq => "a list".to_owned(),
         Unexpected::Unit | Unexpected::Option => "nothing".to_owned(),
-        // It may be a whole file of something else.
+        // The text may be an entire file in another format, so show only its start.
         Unexpected::Str(text) if text.len() > SHOWN_MAX || text.contains('\n') => {
             let line = text.lines().next().unwrap_or_default();
             let end = line.floor_char_boundary(SHOWN_MAX);
@@ -94,12 +94,12 @@ fn found_words(found: &Unexpected<'_>) -> String {
     }
 }
 
-/// So much of a text is shown, in bytes.
+/// Maximum length of a text that an error quotes, in bytes.
 const SHOWN_MAX: usize = 60;
 
 struct Reader<'t>(&'t Node);
 
-/// A truth as databases and spreadsheets write it.
+/// Parses a boolean in the spellings that databases and spreadsheets use.
 pub(super) fn truth(text: &str) -> Option<bool> {
     match text.to_ascii_lowercase().as_str() {
         "true" | "t" | "yes" | "y" | "1" | "1.0" => Some(true),
@@ -126,8 +126,8 @@ impl<'t> Reader<'t> {
         }
     }
 
-    /// `Position` and `Column` are a pointer or a mapping; the derived reader of such an enum
-    /// forgets which of the two failed and why.
+    /// Improves the error for `Position` and `Column`, which are either a pointer or a mapping. Serde's error for an
+    /// untagged enum does not say which variant failed or why.
     fn untagged_words(&self, trouble: Trouble) -> Trouble {
         let known: &[&str] = if trouble.message.ends_with("untagged enum Position") {
             &["at", "order", "session"]
@@ -157,7 +157,7 @@ impl<'t> Reader<'t> {
                 Trouble::new("give `at` or `param`, not both; a `param` takes only a `type`")
             }
             (None, None) if entries.iter().any(|(key, _)| key.name == "at") => {
-                Trouble::new("`date_order` is dmy or mdy")
+                Trouble::new("`date_order` must be dmy or mdy")
             }
             (None, _) => Trouble::new("the key `at` is missing"),
         }
@@ -228,7 +228,7 @@ impl<'de> Deserializer<'de> for Reader<'_> {
             Value::Map(entries) => match entries.as_slice() {
                 [(key, value)] => visitor.visit_enum(Choice { name: &key.name, spot: key.spot, value: Some(value) }),
                 [] => Err(one_of()),
-                // The first name that does not exist is more telling than the count.
+                // An unknown key is a more helpful error than "too many keys".
                 [_, (second, _), ..] => {
                     let odd = entries.iter().find(|(key, _)| !variants.contains(&key.name.as_str()));
                     Err(match odd {
@@ -280,7 +280,7 @@ impl<'de> MapAccess<'de> for Entries<'_> {
     }
 }
 
-/// A name out of several, with its options.
+/// An enum variant as written in the document: its name and its options, if any.
 struct Choice<'t> {
     name: &'t str,
     spot: LineColumn,
@@ -317,7 +317,7 @@ impl<'de> VariantAccess<'de> for Choice<'_> {
     }
 
     fn tuple_variant<V: Visitor<'de>>(self, _: usize, _: V) -> Result<V::Value, Trouble> {
-        Err(Trouble::new("a list of options is not known here").at(self.spot))
+        Err(Trouble::new("a list of options is not allowed here").at(self.spot))
     }
 
     fn struct_variant<V: Visitor<'de>>(self, _: &'static [&'static str], visitor: V) -> Result<V::Value, Trouble> {

@@ -1,34 +1,34 @@
-//! Places in texts, and what is wrong there.
+//! Locations in a text, and errors that point to them.
 
 use std::{fmt, sync::Arc};
 
 use super::split::Piece;
 
-/// A place in a text; lines and columns count from 1, columns in characters.
+/// A location in a text. Lines and columns start at 1, and columns count characters.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TextLocation {
-    /// The file as it was named, `stdin`, or `body`.
+    /// The file name as the user gave it, or `stdin` or `body`.
     pub file: Arc<str>,
-    /// The line.
+    /// The line number.
     pub line: usize,
-    /// The column.
+    /// The column number.
     pub column: usize,
 }
 
-/// One thing that is wrong, and where.
+/// One error in a document, with its location.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Mistake {
-    /// Where.
+    /// The location of the error.
     pub place: TextLocation,
-    /// What is wrong, and what would be right.
+    /// A description of the error and, where possible, how to fix it.
     pub message: String,
-    /// The line itself, if it may be shown.
+    /// The text of the line with the error, if it can be shown.
     pub shown: Option<String>,
-    /// How many characters are meant.
+    /// The number of characters to underline.
     pub width: usize,
 }
 
-/// A spot in a text, before it is known which file that is.
+/// A location in a text whose file name is not known yet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct LineColumn {
     pub(crate) line: usize,
@@ -36,7 +36,7 @@ pub(crate) struct LineColumn {
     pub(crate) width: usize,
 }
 
-/// What is wrong at a spot.
+/// An error message with a line and column, but no file name yet.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Fault {
     pub(crate) spot: LineColumn,
@@ -55,10 +55,10 @@ impl Fault {
     }
 }
 
-/// Gives the mistakes of a piece their lines, in one pass over its text.
+/// Attaches to each error the text of its line, in one pass over the document.
 pub(super) fn show_lines(mistakes: &mut [Mistake], piece: &Piece<'_>) {
-    // Within a longer line (an array's elements) only the document itself is at hand; a line
-    // cut short would put the mark in the wrong place.
+    // If the document starts in the middle of a line (as an array element does), the start of that line is not
+    // available, and the underline would be in the wrong column.
     if piece.column != 1 {
         return;
     }
@@ -84,16 +84,16 @@ impl fmt::Display for Mistake {
     }
 }
 
-/// Lines longer than this are not shown: a mark under them would not help.
+/// Longer lines are not shown, because an underline below a wrapped line would not help.
 const SHOWN_MAX: usize = 160;
 
 impl Mistake {
-    /// The line with a mark under what is meant, for terminals.
+    /// Formats the line with the error underlined, for a terminal.
     pub fn snippet(&self) -> Option<String> {
         let line = self.shown.as_deref().filter(|l| l.chars().count() <= SHOWN_MAX)?;
         let number = self.place.line.to_string();
         let margin = " ".repeat(number.len());
-        // Tabs stay tabs, so that the mark stands below what it means.
+        // Keep tabs as tabs, so that the underline stays aligned with the text above it.
         let before: String =
             line.chars().take(self.place.column - 1).map(|c| if c == '\t' { '\t' } else { ' ' }).collect();
         let room = line.chars().count().saturating_sub(self.place.column - 1);
@@ -102,7 +102,7 @@ impl Mistake {
     }
 }
 
-/// ` did you mean ...` for a name that is not among the known ones, and the known ones.
+/// Formats the hint for an unknown name: the most similar valid name, if there is one, and the list of valid names.
 pub fn in_words(name: &str, known: &[&str]) -> String {
     let near = |candidate: &&&str| {
         let likeness = strsim::jaro_winkler(&name.to_ascii_lowercase(), candidate);
@@ -111,9 +111,9 @@ pub fn in_words(name: &str, known: &[&str]) -> String {
     let distance = |candidate: &&&str| strsim::damerau_levenshtein(name, candidate);
     let list = known.join(", ");
     match known.iter().filter(near).min_by_key(distance) {
-        Some(nearest) if known.len() > 1 => format!("did you mean `{nearest}`? Known here: {list}"),
+        Some(nearest) if known.len() > 1 => format!("did you mean `{nearest}`? Valid names: {list}"),
         Some(nearest) => format!("did you mean `{nearest}`?"),
-        None if known.is_empty() => "there are none here".to_owned(),
-        None => format!("known here: {list}"),
+        None if known.is_empty() => "no names are allowed here".to_owned(),
+        None => format!("valid names: {list}"),
     }
 }

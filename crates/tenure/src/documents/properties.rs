@@ -1,4 +1,4 @@
-//! Any document at all: a place for what is wrong, or a spec; and the same spec by whatever way it is read.
+//! Property tests: any document yields either a spec or errors with locations, and JSON and YAML yield the same spec.
 
 use std::collections::BTreeMap;
 
@@ -19,8 +19,8 @@ use tenure_core::flow::{
 
 use super::*;
 
-/// What people and machines write: plain words mostly, and now and then anything. Boxed, like what is made of it: as one
-/// value a strategy for documents is too large for a stack.
+/// Generates mostly plain words, and sometimes arbitrary text. This strategy and those built on it are boxed, because
+/// an unboxed strategy for a whole document overflows the stack.
 fn a_text() -> BoxedStrategy<String> {
     prop_oneof![
         4 => select(vec!["", "a", "eu", "h:1", "/seq", "{position}", "{a}", "x.db", "-", "null", "~", "1e3", "0x1f", "yes", "- a: b", "#", "%", "'\"", "ü"])
@@ -188,7 +188,7 @@ prop_compose! {
     }
 }
 
-/// Text that looks like YAML more often than not.
+/// Generates text that usually resembles YAML.
 fn yaml_like() -> impl Strategy<Value = String> {
     let piece = select(vec![
         "id: a",
@@ -236,7 +236,7 @@ fn yaml_like() -> impl Strategy<Value = String> {
     vec(prop_oneof![6 => piece.prop_map(str::to_owned), 1 => "\\PC{0,6}"], 0..40).prop_map(|pieces| pieces.concat())
 }
 
-/// YAML allows these characters, and no others.
+/// Returns whether the text contains only characters that YAML allows.
 fn yaml_holds(text: &str) -> bool {
     let printable = |c: char| {
         matches!(c, '\t' | '\n' | '\r' | ' '..='~' | '\u{85}' | '\u{a0}'..='\u{d7ff}' | '\u{e000}'..='\u{fffd}' | '\u{10000}'..)
@@ -277,13 +277,14 @@ proptest! {
         match document.check() {
             Ok(spec) => {
                 prop_assert_eq!(as_json, Ok(spec.clone()), "{}", json);
-                // Refused where YAML has no such character; never read as something else.
+                // YAML may reject a document with a character that it forbids, but must never read it as a different
+                // document.
                 prop_assert!(as_yaml.mistakes.is_empty() || !yaml_holds(&json), "{json}: {:?}", as_yaml.mistakes);
                 prop_assert!(as_yaml.found.iter().all(|found| found.spec == spec), "{json}");
                 prop_assert_eq!(as_yaml.found.len() + as_yaml.mistakes.len(), 1);
             }
             Err(problems) => {
-                // All of them at once, in the same words, by either way.
+                // JSON and YAML must both report all errors, with the same messages.
                 let words: Vec<String> = problems.iter().map(ToString::to_string).collect();
                 let said = |mistakes: Vec<Mistake>| mistakes.into_iter().map(|m| m.message).collect::<Vec<_>>();
                 prop_assert_eq!(&said(as_json.unwrap_err()), &words, "{}", json);

@@ -1,11 +1,11 @@
-//! Cuts a text into documents, so that one that is wrong does not hide the others.
+//! Splits a text into documents, so that an error in one document does not hide errors in the others.
 
 use serde_json::value::RawValue;
 use tenure_connect::rows::elements;
 
 use super::MAX_DOCUMENTS;
 
-/// One document's text (or one YAML text that is a list of documents), and where it begins.
+/// The text of one document (or of one YAML list of documents), and the location where it starts.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Piece<'t> {
     pub(crate) text: &'t str,
@@ -14,23 +14,23 @@ pub(crate) struct Piece<'t> {
     pub(crate) json: bool,
 }
 
-/// Line, column and message of what stopped the cutting.
+/// The line, column and message of a syntax error that prevented further splitting.
 pub(crate) type SplitError = (usize, usize, String);
 
-/// Cuts a text that may be either.
+/// Splits a text that may be JSON or YAML.
 pub(crate) fn split(text: &str) -> (Vec<Piece<'_>>, Option<SplitError>) {
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     if is_json(text) { split_json(text) } else { (split_yaml(text), None) }
 }
 
-/// JSON shows in a brace or bracket whose first inner thing is in quotes; `{ id: a }` is YAML.
+/// A text is JSON if it starts with a brace or bracket and the first item inside is quoted. `{ id: a }` is YAML.
 fn is_json(text: &str) -> bool {
     let inner = text.trim_start_matches(|c: char| c.is_whitespace() || c == '{' || c == '[');
     inner.len() < text.trim_start().len() && inner.starts_with(['"', '}', ']'])
 }
 
-/// A line that begins with `---` begins a document, wherever it stands: YAML allows no other
-/// reading of it, not even within a block of text.
+/// Splits at every line that starts with `---`. In YAML, such a line always starts a document, even inside a block
+/// scalar.
 fn split_yaml(text: &str) -> Vec<Piece<'_>> {
     let mut pieces = Vec::new();
     let (mut start, mut start_line) = (0, 1);
@@ -49,13 +49,13 @@ fn split_yaml(text: &str) -> Vec<Piece<'_>> {
     pieces
 }
 
-/// Blank, a comment, a directive, or a bare marker.
+/// Returns whether the line is blank, a comment, a directive, or only a document marker.
 fn is_empty_line(line: &str) -> bool {
     let line = line.strip_prefix("---").or_else(|| line.strip_prefix("...")).unwrap_or(line).trim();
     line.is_empty() || line.starts_with(['#', '%'])
 }
 
-/// JSON documents one after another (NDJSON is that), each of them an object or an array of them.
+/// Splits a sequence of JSON values, such as NDJSON. Each value is a document or an array of documents.
 pub(crate) fn split_json(text: &str) -> (Vec<Piece<'_>>, Option<SplitError>) {
     let mut pieces = Vec::new();
     let mut cursor = Cursor::new(text);
@@ -84,13 +84,13 @@ pub(crate) fn split_json(text: &str) -> (Vec<Piece<'_>>, Option<SplitError>) {
     (pieces, None)
 }
 
-/// serde_json ends its messages with the place, which is said elsewhere.
+/// Removes the location from the end of a `serde_json` message, because the location is reported separately.
 pub(super) fn without_place(error: &serde_json::Error) -> String {
     let text = error.to_string();
     text.rsplit_once(" at line ").map_or(text.clone(), |(message, _)| message.to_owned())
 }
 
-/// Counts lines and columns while going forward through a text, each character once.
+/// Tracks the line and column while moving forward through a text, visiting each character once.
 struct Cursor<'t> {
     text: &'t str,
     offset: usize,
@@ -103,7 +103,7 @@ impl<'t> Cursor<'t> {
         Cursor { text, offset: 0, line: 1, column: 1 }
     }
 
-    /// `part` is a slice of the text, behind all earlier ones.
+    /// Returns `part` with its location. `part` must be a slice of the text that starts after all previous parts.
     fn piece(&mut self, part: &'t str) -> Piece<'t> {
         let offset = part.as_ptr() as usize - self.text.as_ptr() as usize;
         for c in self.text[self.offset..offset].chars() {

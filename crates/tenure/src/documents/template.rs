@@ -1,5 +1,5 @@
-//! A catalog's template makes a flow document of a row. It is filled in value by value and never as text, so no row can
-//! add a key, and nothing needs quoting.
+//! A catalog's template, which turns a row into a flow document. Values are substituted into a tree and never into
+//! text, so a row cannot add a key and nothing needs quoting.
 
 mod former;
 mod place;
@@ -29,16 +29,16 @@ use super::{
     tree::{Key, Node, Value},
 };
 
-/// So much is told of what is wrong with a row, in bytes: it may quote a long value.
+/// Maximum length of the error message for a row, in bytes. The message may quote a long value.
 const WHY_MAX: usize = 400;
-/// So many absent columns are named.
+/// Maximum number of missing columns that are reported.
 const NOTICES_MAX: usize = 20;
 
-/// A template that is ready for rows.
+/// A parsed template, ready to be filled with rows.
 #[derive(Debug)]
 pub struct Template {
-    /// The first one is the whole. A tree that is made of them has their numbers for lines, which leads a fault back
-    /// to its path.
+    /// The nodes of the template; the first is the root. A tree built from them uses each part's index as its line
+    /// number, so that an error can be traced back to the part's path.
     parts: Vec<Part>,
     only: BTreeMap<String, Values>,
 }
@@ -58,18 +58,18 @@ enum Shape {
 }
 
 impl Template {
-    /// The template of a catalog whose secrets are open.
+    /// Parses the template of a catalog whose secrets have been unsealed.
     ///
     /// # Errors
-    /// Columns stand where they may not.
+    /// Fails if a column is used in a field that does not allow one.
     pub fn new(catalog: &CatalogDocument) -> Result<Template, Vec<SpecProblem>> {
         let (mut template, mut problems) = (Template { parts: Vec::new(), only: catalog.only.clone() }, Vec::new());
         template.add(&catalog.flow, &[], &catalog.secrets, &mut problems);
         if problems.is_empty() {
             if template.id().is_none() {
-                problems.push(problem("id", "needs a column that tells rows apart, as in \"c.${feed_id}\""));
+                problems.push(problem("id", "must contain a column that identifies the row, as in \"c.${feed_id}\""));
             }
-            // With a slip of the pen there, the column that was meant would be stored in clear.
+            // If a name in `secrets` is misspelt, the intended column would be stored unencrypted.
             let used = || template.slots().flat_map(|(_, slot)| slot::columns(&slot.pieces));
             for unused in catalog.secrets.iter().filter(|secret| !used().any(|column| is_within(column, secret))) {
                 let message = format!("the template has no column {unused}");
@@ -79,7 +79,7 @@ impl Template {
         if problems.is_empty() { Ok(template) } else { Err(problems) }
     }
 
-    /// What is wrong whatever the rows are, as far as a made-up row shows it.
+    /// Returns the errors that do not depend on the rows, found by filling the template with sample values.
     pub(super) fn problems(&self) -> Vec<SpecProblem> {
         let document = match self.document(None) {
             Ok(document) => document,
@@ -93,17 +93,19 @@ impl Template {
         problems.map(|it| problem(&it.path, &it.message)).collect()
     }
 
-    /// A column that `where` needs and none of these rows has: the list would seem empty, and nobody would know why.
+    /// Returns a column that `where` requires and that none of these rows has. Without this check, the list would
+    /// appear to be empty for no visible reason.
     pub fn unknown_column(&self, rows: &[Box<RawValue>]) -> Option<&str> {
         let needed = self.only.iter().filter(|(_, values)| !values.include(None));
         absent(needed.map(|(column, _)| column.as_str()).collect(), rows).pop_first()
     }
 
-    /// What to say of the template's columns that no row has. A misspelt column would silently get its default.
+    /// Returns a warning for each template column that no row has. Otherwise a misspelt column would silently get its
+    /// default.
     pub fn notices(&self, rows: &[Box<RawValue>]) -> Vec<String> {
         let columns = self.slots().flat_map(|(_, slot)| slot::columns(&slot.pieces)).collect();
         let notice = |column| {
-            format!("no row has a value for the column {column}; check its spelling, and the names of the columns")
+            format!("no row has a value for the column {column}; check its spelling against the list's column names")
         };
         let has_no_stand_in = |column: &&str| {
             let stand_in = slot::column_named_lower(column);
@@ -112,10 +114,14 @@ impl Template {
         absent(columns, rows).into_iter().filter(has_no_stand_in).take(NOTICES_MAX).map(notice).collect()
     }
 
-    /// The flow of the row with that number; none if `where` leaves the row out.
+    /// Builds the flow for a row, or returns `None` if `where` excludes the row. `number` is the row's number, for
+    /// errors.
     pub fn fill(&self, number: usize, json: &RawValue) -> Option<Result<Document, BadRow>> {
         let row = Row::of(json);
-        let filled = row.as_ref().ok_or_else(|| "it has no columns".to_owned()).and_then(|row| self.flow(row));
+        let filled = row
+            .as_ref()
+            .ok_or_else(|| "the row is not an object with columns".to_owned())
+            .and_then(|row| self.flow(row));
         filled.map_err(|why| self.bad_row(number, json, &why)).transpose()
     }
 
@@ -167,7 +173,7 @@ impl Template {
         tree.and_then(|tree| diagnosis::read(&tree)).map_err(placed)
     }
 
-    /// The tree of a part; none if it is left out.
+    /// Builds the tree for one part, or returns `None` if its key is to be omitted.
     fn node(&self, part: usize, row: Option<&Row<'_>>) -> Result<Option<Node>, Fault> {
         let here = spot(part);
         let entry = |name: &str, node: Node| (Key { name: name.to_owned(), spot: node.spot }, node);
@@ -202,7 +208,7 @@ impl Template {
         })
     }
 
-    /// True if the template has `${lower(column)}`.
+    /// Returns whether the template contains `${lower(column)}`.
     fn lowers(&self, column: &str) -> bool {
         let mut pieces = self.slots().flat_map(|(_, slot)| &slot.pieces);
         pieces.any(|piece| matches!(piece, TemplatePiece::Column { name, is_lowered: true, .. } if name == column))
@@ -212,11 +218,11 @@ impl Template {
         self.slots().map(|(_, slot)| slot).find(|slot| slot.place == Place::Id)
     }
 
-    /// Adds the part at that path with all that is in it, and gives its number.
+    /// Adds the value at `path` and all of its children to `parts`, and returns its index.
     fn add(&mut self, value: &TemplateValue, path: &[&str], secrets: &[String], wrong: &mut Vec<SpecProblem>) -> usize {
         let (number, name) = (self.parts.len(), path.join("."));
         if path.last().is_some_and(|key| key.contains("${")) {
-            wrong.push(problem(&name, "a key takes no column"));
+            wrong.push(problem(&name, "a key cannot contain a column"));
         }
         self.parts.push(Part { path: name.clone(), shape: Shape::Fixed(Value::Null) });
         let mut inner = |key: &str, value| self.add(value, &[path, &[key]].concat(), secrets, wrong);
@@ -237,7 +243,7 @@ impl Template {
     }
 }
 
-/// Those of the columns for which no row has a value; none if there are no rows.
+/// Returns the columns for which no row has a value. The result is empty if there are no rows.
 fn absent<'c>(mut columns: BTreeSet<&'c str>, rows: &[Box<RawValue>]) -> BTreeSet<&'c str> {
     for row in rows.iter().filter_map(|row| Row::of(row)) {
         columns.retain(|column| matches!(row.get(column), Ok(None)));
@@ -265,7 +271,8 @@ fn shape_of(scalar: &spec::Value, path: &[&str], secrets: &[String]) -> Result<S
     let secret = slot::columns(&pieces).find(|column| secrets.iter().any(|secret| is_within(column, secret)));
     if let (Some(column), Place::Id | Place::Plain) = (secret, place) {
         return Err(format!(
-            "{column} is a secret, and would be shown here; it may stand in `params` and `{{ value: }}`"
+            "{column} is a secret and would be visible here; secrets are allowed only in `params` and `{{ \
+             value: }}`"
         ));
     }
     Ok(Shape::Slot(Slot { is_secret: secret.is_some(), pieces, place, sample: place::sample(path) }))
@@ -275,7 +282,7 @@ fn spot(part: usize) -> LineColumn {
     LineColumn { line: part, column: 1, width: 1 }
 }
 
-/// A problem of the catalog, at that path of its template.
+/// Builds a catalog error for the given path within the template.
 fn problem(path: &str, message: &str) -> SpecProblem {
     SpecProblem { path: format!("flow.{path}").trim_end_matches('.').to_owned(), message: message.to_owned() }
 }

@@ -47,21 +47,21 @@ fn every_mistake_has_its_place_and_its_remedy() {
     let table = [
         (
             ("spread: customer", "spraed: customer"),
-            "f.yaml:9:48: unknown key `spraed`; did you mean `spread`? Known here: weight, require, spread",
+            "f.yaml:9:48: unknown key `spraed`; did you mean `spread`? Valid names: weight, require, spread",
         ),
         (
             ("source:", "sorce:"),
-            "f.yaml:4:1: unknown key `sorce`; did you mean `source`? Known here: id, labels, params, source, codec, sink, placement, supervision",
+            "f.yaml:4:1: unknown key `sorce`; did you mean `source`? Valid names: id, labels, params, source, codec, sink, placement, supervision",
         ),
         (
             ("tcp:", "tpc:"),
-            "f.yaml:5:3: unknown key `tpc`; did you mean `tcp`? Known here: tcp, websocket, http, ingest, exec, readers, finite",
+            "f.yaml:5:3: unknown key `tpc`; did you mean `tcp`? Valid names: tcp, websocket, http, ingest, exec, readers, finite",
         ),
         (
             ("acme.trades", "Acme Trades"),
             "f.yaml:1:5: \"Acme Trades\" is not a flow id: it must start with a-z or 0-9, go on with a-z, 0-9, '.', '_' or '-', and have 1 to 128 characters",
         ),
-        (("ndjson:", "ndjsn:"), "f.yaml:6:10: unknown name `ndjsn`; did you mean `ndjson`? Known here: ndjson, lines"),
+        (("ndjson:", "ndjsn:"), "f.yaml:6:10: unknown name `ndjsn`; did you mean `ndjson`? Valid names: ndjson, lines"),
         (("{ ndjson: { position: /seq } }", "ndjson"), "f.yaml:6:8: `ndjson` takes options; write { ndjson: {} }"),
         (
             ("{ ndjson: { position: /seq } }", "{ ndjson: {}, lines: {} }"),
@@ -76,12 +76,12 @@ fn every_mistake_has_its_place_and_its_remedy() {
         ),
         (
             ("position: /seq", "position: { at: /seq, odrer: increasing }"),
-            "f.yaml:6:42: unknown key `odrer`; did you mean `order`? Known here: at, order, session",
+            "f.yaml:6:42: unknown key `odrer`; did you mean `order`? Valid names: at, order, session",
         ),
         (("position: /seq", "position: { at: /seq, order: rising }"), "f.yaml:6:49: expected opaque or increasing"),
         (
             ("seq: /seq, price", "seq: { at: /seq, typ: bigint }, price"),
-            "f.yaml:8:80: unknown key `typ`; did you mean `type`? Known here: at, type, param, date_order",
+            "f.yaml:8:80: unknown key `typ`; did you mean `type`? Valid names: at, type, param, date_order",
         ),
         (
             ("seq: /seq, price", "seq: 7, price"),
@@ -137,7 +137,7 @@ fn a_wrong_document_does_not_hide_the_others() {
     assert_eq!(all.found.iter().map(|f| f.spec.id.as_str()).collect::<Vec<_>>(), ["acme.trades", "c"]);
     assert_eq!(all.found[1].place.to_string(), "f.yaml:17:5");
     let said: Vec<String> = all.mistakes.iter().map(Mistake::to_string).collect();
-    assert_eq!(said, ["f.yaml:14:10: unknown name `xml`; known here: ndjson, lines"]);
+    assert_eq!(said, ["f.yaml:14:10: unknown name `xml`; valid names: ndjson, lines"]);
 }
 
 #[test]
@@ -207,7 +207,7 @@ fn an_id_given_twice_is_refused_at_its_second_place() {
     assert_eq!(all.found.len(), 1);
     assert_eq!(
         all.mistakes[0].to_string(),
-        "f.yaml:12:5: the id acme.trades is given twice in one apply; first at f.yaml:1:5"
+        "f.yaml:12:5: the id acme.trades is defined twice; the first definition is at f.yaml:1:5"
     );
 }
 
@@ -243,7 +243,7 @@ fn thousands_of_documents_are_read_quickly() {
     let mut all = Gathered::from_text("f.yaml", &text);
     all.find_twins();
     assert_eq!((all.found.len(), all.mistakes.len()), (count, 0));
-    // Generous: a quadratic reader would take minutes.
+    // The limit is generous, because a reader with quadratic cost would take minutes.
     assert!(start.elapsed() < std::time::Duration::from_secs(60), "{:?}", start.elapsed());
 }
 

@@ -1,5 +1,5 @@
-//! A document as a tree that remembers where everything stood. JSON is read by the same parser:
-//! it is a part of YAML.
+//! A document as a tree in which every key and value has its location. The YAML parser also reads JSON, which is a
+//! subset of YAML.
 
 use std::fmt;
 
@@ -12,7 +12,7 @@ use super::{
     split::Piece,
 };
 
-/// A value and where it stood.
+/// A value and its location in the text.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) struct Node {
     pub(crate) spot: LineColumn,
@@ -27,9 +27,10 @@ pub(crate) enum Value {
     Uint(u64),
     Float(f64),
     Text(String),
-    /// What a row has filled in: text, unless its key wants a number or a truth.
+    /// A value from a catalog row. It is text, unless its field requires a number or a boolean.
     Untyped(String),
-    /// A number that JSON would not write so, such as `007`: text as it was written, unless its key wants that number.
+    /// A number that is not valid in JSON, such as `007`. It is read as the original text, unless its field requires a
+    /// number.
     Spelled(String, Box<Node>),
     List(Vec<Node>),
     Map(Vec<(Key, Node)>),
@@ -42,7 +43,7 @@ pub(crate) struct Key {
 }
 
 impl Node {
-    /// A list at the top is a list of documents.
+    /// Returns the documents in this tree: the items of a top-level list, or else the node itself.
     pub(crate) fn documents(&self) -> &[Node] {
         match &self.value {
             Value::List(nodes) => nodes,
@@ -50,14 +51,14 @@ impl Node {
         }
     }
 
-    /// The spot that a path of keys such as `sink.postgres.columns.seq` means: the value if it is
-    /// a single one, else its key; where the path leaves the tree, the last spot on it.
+    /// Returns the location for a path such as `sink.postgres.columns.seq`: that of the value if it is a scalar, and
+    /// otherwise that of its key. If the path does not exist, returns the location of its longest prefix that does.
     pub(crate) fn find(&self, path: &str) -> LineColumn {
         let mut node = self;
         let mut spot = self.spot;
         let mut rest = path;
         while let Value::Map(entries) = &node.value {
-            // A key may have dots of its own, so the whole key is compared, not a part of the path.
+            // A key may itself contain dots, so match complete keys instead of splitting the path.
             let fits = |key: &str| rest == key || rest.strip_prefix(key).is_some_and(|r| r.starts_with('.'));
             let Some((key, value)) = entries.iter().find(|(key, _)| fits(&key.name)) else { break };
             rest = rest[key.name.len()..].trim_start_matches('.');
@@ -68,14 +69,15 @@ impl Node {
     }
 }
 
-/// Any text may have so many keys, values and collections once its aliases are expanded, and a long text more, ...
+/// Number of nodes (keys, values and collections) that any text may have after alias expansion. A longer text may have
+/// more, up to [`MAX_NODES`].
 const MIN_NODES: usize = 250_000;
-/// ... up to this many, which is a list of about 60,000 flows.
+/// Maximum number of nodes in one text, which is enough for a list of about 60,000 flows.
 const MAX_NODES: usize = 2_000_000;
 
-/// Reads one document's text.
+/// Parses the text of one document into a tree.
 pub(crate) fn parse(piece: &Piece<'_>) -> Result<Node, Fault> {
-    // Aliases may multiply a text, but only so far.
+    // Limit alias expansion, so that a short text cannot exhaust the memory.
     let most = (MIN_NODES + piece.text.len() * 4).min(MAX_NODES);
     let budget = serde_saphyr::budget! {
         max_nodes: most, max_events: 2 * most, max_aliases: most, max_anchors: most, max_merge_keys: most,
@@ -98,7 +100,8 @@ pub(crate) fn parse(piece: &Piece<'_>) -> Result<Node, Fault> {
     }
 }
 
-/// The parser's message without its place (said elsewhere) and without its programmer's hints.
+/// Rewrites the parser's message for users. It drops the location, which is reported separately, and hints for
+/// programmers.
 fn plain_words(message: &str, cause: Option<&str>) -> String {
     let message = message.rsplit_once(" at line ").map_or(message, |(m, _)| m);
     match message.strip_prefix("duplicate mapping key: ") {
@@ -106,13 +109,15 @@ fn plain_words(message: &str, cause: Option<&str>) -> String {
         None if message.contains("budget breached") && !message.contains("Depth")
             || message.contains("replay limit") =>
         {
-            "the document is too large, or its aliases expand to too much; divide a list of flows with `---`".to_owned()
+            "the document is too large, or its aliases expand to too much data; separate the flows of a long \
+             list with `---`"
+                .to_owned()
         }
         None => format!("malformed document: {message}{}", cause.map_or(String::new(), |cause| format!("; {cause}"))),
     }
 }
 
-/// Moves spots from within a piece to where the piece stands.
+/// Converts locations within one document to locations within its file.
 struct Shift<'p>(&'p Piece<'p>);
 
 impl Shift<'_> {
@@ -143,14 +148,14 @@ impl Shift<'_> {
         Node { spot, value }
     }
 
-    /// The text of the number at that place, if reading it as a number would change it.
+    /// Returns the original text of the number at this location, if reading it as a number would change it.
     fn spelling(&self, at: &Location) -> Option<&str> {
         let start = usize::try_from(at.span().byte_offset()?).ok()?;
         let text = self.0.text.get(start..start + usize::try_from(at.span().byte_len()?).ok()?)?;
         let is_whole = text.bytes().all(|b| b.is_ascii_digit());
         let survives =
             serde_json::from_str::<serde_json::Number>(text).is_ok_and(|number| !(is_whole && number.is_f64()));
-        // With a tag or quotes, somebody has said that it is a number.
+        // A value that starts with a tag or a quote was explicitly marked as a number, so it is left as one.
         (!survives && text.starts_with(|c: char| c.is_ascii_digit() || "+-.".contains(c))).then_some(text)
     }
 
@@ -159,7 +164,7 @@ impl Shift<'_> {
     }
 }
 
-/// The tree as the parser hands it over.
+/// The tree as the parser returns it, before locations are converted.
 enum Raw {
     Single(Value),
     List(Vec<Spanned<Raw>>),

@@ -1,4 +1,4 @@
-//! Signs that a flow's records do not have what its document says, so that its promise may not hold.
+//! Detects signs that a flow's records do not match its document, in which case its guarantee may not hold.
 
 use std::time::Duration;
 
@@ -8,10 +8,10 @@ use tokio::time::timeout;
 use super::super::{Ask, asking};
 use crate::{api::views::FlowView, documents::Found};
 
-/// A cluster that takes longer is not waited for.
+/// Maximum time to wait for the cluster. After that, the flows are explained from their documents alone.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A position that no column holds, beside a column whose pointer is almost the same, is probably mistyped.
+/// Detects a probable typo: no column stores the position, but a column's pointer is almost the same as the position's.
 fn of_document(spec: &Spec) -> Option<String> {
     let position = spec.codec.position()?.pointer();
     let columns = || spec.sink.table().into_iter().flat_map(|table| table.columns.values()).filter_map(Column::pointer);
@@ -28,22 +28,22 @@ fn of_document(spec: &Spec) -> Option<String> {
     ))
 }
 
-/// Why the promise of a flow may not hold.
+/// A reason why a flow's guarantee may not hold.
 pub(super) enum Doubt {
-    /// The document looks mistyped, and no running flow shows otherwise.
+    /// The document seems to contain a typo, and no running flow proves that it is correct.
     Suspected(String),
-    /// The running flow reports this.
+    /// The running flow reports this problem.
     Reported(String),
 }
 
-/// The doubt about each of these flows, if there is one. A cluster is asked, but need not answer.
+/// Returns the caveat for each flow, if it has one. The cluster is queried, but it is not an error if none responds.
 pub(super) fn about(ask: &Ask, flows: &[Found]) -> Vec<Option<Doubt>> {
     let mut doubts: Vec<_> = flows.iter().map(|found| of_document(&found.spec).map(Doubt::Suspected)).collect();
     let _no_cluster = asking(ask, async |client| {
         let all = async {
             for (Found { spec, .. }, doubt) in flows.iter().zip(&mut doubts) {
                 match client.get::<FlowView>(&["v1", "flows", spec.id.as_str()], &[]).await {
-                    // The file may be a corrected version of what runs.
+                    // Compare the codecs, because the file may be a corrected version of the running flow.
                     Ok(view) if serde_json::to_value(&spec.codec).is_ok_and(|it| it == view.spec["codec"]) => {
                         doubt.take_if(|_| view.position.is_some());
                         *doubt = reported(&view).map(Doubt::Reported).or(doubt.take());

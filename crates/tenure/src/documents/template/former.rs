@@ -1,5 +1,6 @@
-//! The flow that release 0.2.0 made of a row. It read `007` in YAML as 7, and kept `101.0` in CSV as it was. A position
-//! belongs to an id and a table, so a flow that runs under the former ones keeps them.
+//! Computes the flow that release 0.2.0 built from a row. That release read `007` in YAML as 7, and left `101.0` in CSV
+//! unchanged. A position is tied to a flow ID and a table, so a flow that already runs under the old ID and table keeps
+//! them.
 
 use serde_json::{Value, value::RawValue};
 use tenure_core::{catalog::RowFormat, flow::Document};
@@ -7,7 +8,7 @@ use tenure_core::{catalog::RowFormat, flow::Document};
 use super::Template;
 
 impl Template {
-    /// That flow, if 0.2.0 read one of the row's values differently.
+    /// Returns the flow that release 0.2.0 built from this row, if that release read any of its values differently.
     pub fn former_flow(&self, json: &RawValue, format: Option<RowFormat>) -> Option<Document> {
         let former: fn(&Value) -> Option<Value> = match format? {
             RowFormat::Csv if json.get().contains(".0") => as_in_csv,
@@ -20,7 +21,7 @@ impl Template {
     }
 }
 
-/// Replaces each single value that has a former reading. True if there was one.
+/// Replaces each scalar that release 0.2.0 read differently. Returns whether any was replaced.
 fn replace(value: &mut Value, former: fn(&Value) -> Option<Value>) -> bool {
     let any = |found: bool, inner: &mut Value| replace(inner, former) || found;
     match value {
@@ -30,12 +31,12 @@ fn replace(value: &mut Value, former: fn(&Value) -> Option<Value>) -> bool {
     }
 }
 
-/// Every cell was a text.
+/// Release 0.2.0 read every CSV cell as text.
 fn as_in_csv(value: &Value) -> Option<Value> {
     value.is_f64().then(|| value.to_string().into())
 }
 
-/// What a YAML library makes of a text that may be a number, or `True`.
+/// Release 0.2.0 let the YAML library convert text that looks like a number, or like `True`.
 fn as_in_yaml(value: &Value) -> Option<Value> {
     let text = value.as_str().filter(|text| text.len() <= 64)?;
     let may_differ = text.starts_with(|c: char| c.is_ascii_digit() || "+-.".contains(c))

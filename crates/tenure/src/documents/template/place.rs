@@ -1,23 +1,24 @@
-//! What a row may choose at each place of a flow document. A place that is not named here takes nothing, so a new field
-//! of flows is closed to rows until somebody decides otherwise.
+//! Decides which fields of a flow document a catalog row may fill. A field that is not listed here accepts no column,
+//! so a new field is closed to rows until it is added deliberately.
 
-/// What a row's value becomes at a place.
+/// The kind of field that a row's value is substituted into.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Place {
-    /// The flow's name.
+    /// The flow's ID.
     Id,
-    /// A parameter: `{ text: }`, which is encoded whole in a URL, or `{ value: }` if it has a secret column.
+    /// A parameter. It becomes `{ text: }`, which is fully percent-encoded in a URL, or `{ value: }` if it uses a
+    /// secret column.
     Param,
-    /// The text of a `{ value: }`.
+    /// The text of a `{ value: }` secret.
     Secret,
-    /// The same, where it is a connection string.
+    /// The text of a `{ value: }` secret that is a connection string.
     Connection,
-    /// Text, or the number that the key wants.
+    /// Ordinary text, or a number if the field requires one.
     Plain,
 }
 
 impl Place {
-    /// The place that these keys lead to, or why it takes no column.
+    /// Returns the kind of the field at `path`, or the reason why that field accepts no column.
     pub(super) fn of(path: &[&str]) -> Result<Place, &'static str> {
         match path {
             ["id"] => Ok(Place::Id),
@@ -34,16 +35,17 @@ impl Place {
             | ["sink", _, "table" | "collection" | "on_conflict" | "empty_as_null"]
             | ["sink", _, "columns" | "fields", _]
             | ["sink", _, "columns" | "fields", _, "at" | "date_order"] => Ok(Place::Plain),
-            ["source", _, "hello" | "keepalive" | "answers" | "url" | "headers", ..] => Err(
-                "what is sent takes no column itself; write `params: { name: \"${column}\" }`, and {name} here, where \
-                 it is escaped",
-            ),
-            _ => Err("takes no column: a row must not choose the node's files, variables, commands or SQL"),
+            ["source", _, "hello" | "keepalive" | "answers" | "url" | "headers", ..] => {
+                Err("a column cannot be used directly in text that is sent upstream; write `params: { name: \
+                    \"${column}\" }` and use {name} here, so that the value is escaped")
+            }
+            _ => Err("a column is not allowed here, because a row must not choose the node's files, variables, \
+                commands or SQL"),
         }
     }
 }
 
-/// A value that the key at that path takes, with which a template is tried before there are rows.
+/// Returns a valid sample value for the field at `path`, used to validate a template before there are any rows.
 pub(super) fn sample(path: &[&str]) -> &'static str {
     match path.last().copied() {
         Some("freshness" | "reconnect" | "every" | "response_timeout") => "1s",
@@ -56,12 +58,13 @@ pub(super) fn sample(path: &[&str]) -> &'static str {
     }
 }
 
-/// A connection string can name files and sockets of the node. One that a row has a part in names a host, and only the
-/// options that stand in the template (`is_whole`: all of it is the row's).
+/// Checks a connection string that contains values from a row. A connection string can refer to files and sockets on
+/// the node, so this one must name a host. If the row supplies the entire string (`is_whole`), only harmless options
+/// are allowed; otherwise the options come from the template.
 pub(super) fn check_connection(url: &str, is_whole: bool) -> Result<(), &'static str> {
     let (allowed, refusal, rest): (&[&str], _, _) = match url.split_once("://") {
         Some(("postgres" | "postgresql", rest)) => {
-            (&["sslmode"], "a row's connection string may have no option but sslmode", rest)
+            (&["sslmode"], "a connection string from a row may have no option other than sslmode", rest)
         }
         Some(("mongodb" | "mongodb+srv", rest)) if !rest.contains(char::is_whitespace) => (
             &[
@@ -75,11 +78,11 @@ pub(super) fn check_connection(url: &str, is_whole: bool) -> Result<(), &'static
                 "tls",
                 "w",
             ],
-            "a row's connection string may have no options but appName, authSource, directConnection, \
-             readPreference, replicaSet, retryWrites, tls and w",
+            "a connection string from a row may have no options other than appName, authSource, \
+             directConnection, readPreference, replicaSet, retryWrites, tls and w",
             rest,
         ),
-        _ => return Err("with a column in it, it has to start with postgres:// or mongodb://"),
+        _ => return Err("a connection string that contains a column must start with postgres:// or mongodb://"),
     };
     let (place, options) = rest.split_once('?').unwrap_or((rest, ""));
     let hosts = place.rsplit('@').next().and_then(|rest| rest.split('/').next()).unwrap_or_default();
@@ -90,7 +93,7 @@ pub(super) fn check_connection(url: &str, is_whole: bool) -> Result<(), &'static
     };
     let has_one_reading = place.split_once('/').is_none_or(|(_, database)| !database.contains('@'));
     if !hosts.split(',').all(is_host) || !has_one_reading {
-        return Err("it has to name a host");
+        return Err("the connection string must name a host");
     }
     let is_word = |value: &str| value.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_".contains(&b));
     let is_allowed =

@@ -1,4 +1,4 @@
-//! One row of a list, and the values of its columns.
+//! One row of a catalog's list, and access to the values of its columns.
 
 use std::{cell, collections::BTreeMap};
 
@@ -6,40 +6,40 @@ use serde_json::value::RawValue;
 use tenure_connect::rows::{folded, members, within};
 use tenure_core::flow::spec::DOCUMENT_MAX;
 
-/// The columns of a row, not yet parsed.
+/// The columns of a row, as unparsed JSON.
 pub(super) struct Row<'r> {
     columns: BTreeMap<String, &'r RawValue>,
-    /// How many bytes of values were asked for. A template may use one long value many times.
+    /// Total bytes of the values read so far. This is limited, because a template may use one long value many times.
     used: cell::Cell<usize>,
 }
 
 /// The value of a column.
 pub(super) struct Cell {
-    /// As it was written, but a whole number is without `.0`.
+    /// The value as written, except that a trailing `.0` is removed from an integer.
     pub(super) text: String,
-    /// It is a whole number that was written with `.0`.
+    /// Whether the value is an integer that was written with `.0`.
     pub(super) had_point_zero: bool,
-    /// A number with an exponent, such as `1e21`, which has probably lost digits.
+    /// Whether the value is a number with an exponent, such as `1e21`, which has probably lost digits.
     pub(super) has_exponent: bool,
 }
 
 impl<'r> Row<'r> {
-    /// None if it is no object.
+    /// Returns `None` if the JSON value is not an object.
     pub(super) fn of(json: &'r RawValue) -> Option<Row<'r>> {
         members(json).map(|columns| Row { columns, used: 0.into() })
     }
 
-    /// The value at `name` or `/name/pointer`; none if there is nothing, or null.
+    /// Returns the value at `name` or `/name/pointer`, or `None` if it is missing or null.
     pub(super) fn get(&self, column: &str) -> Result<Option<Cell>, String> {
         let cell = self.get_unchecked(column)?;
-        // With a line break a row could speak to the upstream in our name.
+        // A line break would let a row inject its own commands into the messages sent upstream.
         if cell.as_ref().is_some_and(|cell| cell.text.contains(char::is_control)) {
-            return Err(format!("{column} holds a control character, such as a line break"));
+            return Err(format!("{column} contains a control character, such as a line break"));
         }
         Ok(cell)
     }
 
-    /// The same, but the value may hold control characters, so it must not go into a document.
+    /// Like [`Row::get`], but the value may contain control characters, so it must not be put into a document.
     pub(super) fn get_unchecked(&self, column: &str) -> Result<Option<Cell>, String> {
         let (name, pointer) = split(column);
         let Some(json) = self.column(&name)?.and_then(|value| within(value, pointer)) else { return Ok(None) };
@@ -52,15 +52,18 @@ impl<'r> Row<'r> {
         let cell = match json.as_bytes().first() {
             Some(b'n') | None => return Ok(None),
             Some(b'{' | b'[') => {
-                return Err(format!("{column} holds several values; point to one, as in ${{/{name}/0}}"));
+                return Err(format!(
+                    "{column} is a list or an object; point to a single value in it, as in ${{/{name}/0}}"
+                ));
             }
             Some(b'"') => {
-                let text = serde_json::from_str(json).map_err(|_| format!("{column} holds half a character"))?;
+                let text = serde_json::from_str(json)
+                    .map_err(|_| format!("{column} contains an unpaired UTF-16 surrogate"))?;
                 plain(text)
             }
             Some(b't' | b'f') => plain(json.to_owned()),
             Some(_) => {
-                // Exports write a port as 9001.0. A double holds fifteen digits exactly.
+                // Exports often write a port as 9001.0. A double represents up to fifteen digits exactly.
                 let number = json.strip_suffix(".0").filter(|whole| whole.len() <= 15).unwrap_or(json);
                 Cell {
                     text: number.to_owned(),
@@ -72,14 +75,17 @@ impl<'r> Row<'r> {
         Ok(Some(cell))
     }
 
-    /// Databases and spreadsheets change the case of names.
+    /// Looks a column up by name, ignoring case if there is no exact match, because databases and spreadsheets change
+    /// the case of names.
     fn column(&self, name: &str) -> Result<Option<&'r RawValue>, String> {
         if let Some(value) = self.columns.get(name) {
             return Ok(Some(value));
         }
         let mut alike = self.columns.iter().filter(|(known, _)| is_same_name(known, name));
         match (alike.next(), alike.next()) {
-            (Some((one, _)), Some((other, _))) => Err(format!("{name} may be the column {one} or {other}")),
+            (Some((one, _)), Some((other, _))) => {
+                Err(format!("{name} is ambiguous: it matches both the columns {one} and {other}"))
+            }
             (found, _) => Ok(found.map(|(_, value)| *value)),
         }
     }
@@ -89,14 +95,14 @@ fn is_same_name(one: &str, other: &str) -> bool {
     if one.is_ascii() && other.is_ascii() { one.eq_ignore_ascii_case(other) } else { folded(one) == folded(other) }
 }
 
-/// The column's name, and the pointer within its value.
+/// Splits a column reference into the column's name and a JSON pointer into its value.
 fn split(column: &str) -> (String, &str) {
     let Some(path) = column.strip_prefix('/') else { return (column.to_owned(), "") };
     let (name, pointer) = path.split_at(path.find('/').unwrap_or(path.len()));
     (name.replace("~1", "/").replace("~0", "~"), pointer)
 }
 
-/// True if `column` is `whole`, or lies within it.
+/// Returns whether `column` refers to `parent` or to a value inside it.
 pub(super) fn is_within(column: &str, whole: &str) -> bool {
     let ((name, pointer), (whole_name, whole_pointer)) = (split(column), split(whole));
     is_same_name(&name, &whole_name) && format!("{pointer}/").starts_with(&format!("{whole_pointer}/"))

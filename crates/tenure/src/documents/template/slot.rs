@@ -1,4 +1,4 @@
-//! A value of a template with columns in it, and how a row fills it in.
+//! A template value that contains columns, and the rules for filling it from a row.
 
 use tenure_connect::percent;
 use tenure_core::catalog::TemplatePiece as Piece;
@@ -8,24 +8,24 @@ use super::{
     row::{Cell, Row},
 };
 
-/// A value that each row fills in.
+/// A template value that is filled from each row.
 #[derive(Debug)]
 pub(super) struct Slot {
     pub(super) pieces: Vec<Piece>,
     pub(super) place: Place,
-    /// True if one of its columns is among the catalog's `secrets`.
+    /// Whether one of the slot's columns is listed in the catalog's `secrets`.
     pub(super) is_secret: bool,
-    /// A value that its key takes.
+    /// A valid sample value for the slot's field.
     pub(super) sample: &'static str,
 }
 
-/// The columns that these pieces name.
+/// Returns the names of the columns that these pieces use.
 pub(super) fn columns(pieces: &[Piece]) -> impl Iterator<Item = &str> {
     pieces.iter().filter_map(|piece| if let Piece::Column { name, .. } = piece { Some(name.as_str()) } else { None })
 }
 
-/// In release 0.2.0, `${lower(key)}` named a column of that very name, which some databases give to the result of that
-/// expression. Such a column is still used if the row has no `key`.
+/// In release 0.2.0, `${lower(key)}` referred to a column literally named `lower(key)`, which is the name that some
+/// databases give to that expression. Such a column is still used if the row has no `key`.
 pub(super) fn column_named_lower(name: &str) -> String {
     format!("lower({name})")
 }
@@ -39,9 +39,10 @@ fn cell_of(row: &Row<'_>, name: &str, is_lowered: bool) -> Result<Option<Cell>, 
 }
 
 impl Slot {
-    /// The text for that row; none if its key is to be left out. Without a row, columns have their defaults, or samples.
+    /// Returns the slot's text for the row, or `None` if the key is to be omitted. Without a row, each column gets its
+    /// default or a sample value.
     pub(super) fn fill(&self, row: Option<&Row<'_>>) -> Result<Option<String>, String> {
-        // A secret is no number.
+        // A secret is not a number, so its trailing `.0` must be kept.
         let text_of = |cell: Cell| if self.is_secret && cell.had_point_zero { cell.text + ".0" } else { cell.text };
         let (mut filled, is_whole) = (String::new(), self.pieces.len() == 1);
         for piece in &self.pieces {
@@ -54,7 +55,10 @@ impl Slot {
             };
             match (row.map(|row| cell_of(row, name, is_lowered)).transpose()?.flatten(), default) {
                 (Some(cell), _) if cell.has_exponent && self.place == Place::Id => {
-                    return Err(format!("{name} is {}, and an id takes no number with an exponent", cell.text));
+                    return Err(format!(
+                        "{name} is {}, but a number with an exponent cannot be used in an ID",
+                        cell.text
+                    ));
                 }
                 (Some(cell), _) if self.place == Place::Connection && !is_whole => {
                     filled.push_str(&percent::component(&text_of(cell)));
@@ -72,8 +76,8 @@ impl Slot {
         Ok(Some(filled))
     }
 
-    /// The id that the row would have with its values trimmed and in lower case. None if a value is missing or blank, or
-    /// has lost digits.
+    /// Returns the ID that the row would have if its values were trimmed and in lower case. Returns `None` if a value
+    /// is missing or blank, or has lost digits.
     pub(super) fn normalised(&self, row: &Row<'_>) -> Option<String> {
         let text_of = |piece: &Piece| match piece {
             Piece::Text(text) => Some(text.clone()),
@@ -85,7 +89,7 @@ impl Slot {
         self.pieces.iter().map(text_of).collect()
     }
 
-    /// A column that puts capital letters from this row into the value.
+    /// Returns a column whose value in this row adds capital letters to the slot's text.
     pub(super) fn column_with_capitals(&self, row: &Row<'_>) -> Option<&str> {
         self.pieces.iter().find_map(|piece| {
             let Piece::Column { name, is_lowered: false, .. } = piece else { return None };

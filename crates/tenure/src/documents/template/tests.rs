@@ -3,7 +3,7 @@ use serde_json::{Value, json};
 use super::*;
 use crate::documents::Gathered;
 
-/// A catalog whose template has these keys beside, or in the place of, the usual ones.
+/// Returns a catalog whose template has these keys in addition to, or instead of, the default ones.
 fn catalog(keys: Value) -> Value {
     let mut flow = json!({
         "id": "c.${id}", "params": { "key": "${key|none}" }, "source": { "tcp": { "address": "${host|h}:${port|9001}" } },
@@ -52,17 +52,17 @@ fn a_rows_parameter_is_a_secret_or_mere_text_and_the_templates_own_stays_as_writ
 fn a_bad_row_names_its_flow_and_what_is_wrong() {
     for (row, flow, why) in [
         (r#"{"id": 1, "port": 0}"#, Some("c.1"), "source.tcp.address: \"h:0\" is not host:port"),
-        (r#"{"id": 1, "key": "MARKER\nQUIT"}"#, Some("c.1"), "params.key: key holds a control character"),
-        (r#"{"id": 1, "key": {"env": "MARKER"}}"#, Some("c.1"), "params.key: key holds several values"),
+        (r#"{"id": 1, "key": "MARKER\nQUIT"}"#, Some("c.1"), "params.key: key contains a control character"),
+        (r#"{"id": 1, "key": {"env": "MARKER"}}"#, Some("c.1"), "params.key: key is a list or an object"),
         (
             r#"{"id": 1, "Host": "a", "HOST": "b"}"#,
             Some("c.1"),
-            "source.tcp.address: host may be the column HOST or Host",
+            "source.tcp.address: host is ambiguous: it matches both the columns HOST and Host",
         ),
         (r#"{"host": "h"}"#, None, "row 3: id: the row has no id"),
         (r#"{"id": 1e21}"#, None, "row 3: id: id is 1e21"),
         (r#"{"id": "a b"}"#, None, "row 3: id: \"c.a b\" is not a flow id"),
-        ("7", None, "row 3: it has no columns"),
+        ("7", None, "row 3: the row is not an object with columns"),
     ] {
         let bad = filled(&catalog(json!({})), row).unwrap().unwrap_err();
         assert_eq!(bad.flow.as_ref().map(FlowId::as_str), flow);
