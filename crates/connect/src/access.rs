@@ -1,4 +1,5 @@
-//! Which of a node's variables and files its flows and catalogs may use: `[flow-access]` in `tenure.toml`.
+//! Restricts which environment variables and files of a node its flows and catalogs may use. This is the
+//! `[flow-access]` section of `tenure.toml`.
 
 use std::path::{Component, Path, PathBuf};
 
@@ -14,26 +15,27 @@ use tenure_core::{
 
 use crate::percent;
 
-/// The options of a connection string that name a file, in lower case.
+/// The connection string options whose value is a file path, in lower case.
 const FILE_OPTIONS: [&str; 5] = ["sslcert", "sslkey", "sslrootcert", "tlscafile", "tlscertificatekeyfile"];
 
-/// A list that is not given allows everything.
+/// The environment variables and files that flows and catalogs may use. If a list is omitted, it allows everything.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct FlowAccess {
-    /// Names of environment variables. A name that ends with `*` allows every name that starts so.
+    /// Names of the allowed environment variables. A name that ends with `*` allows every name with that prefix.
     pub env: Option<Vec<String>>,
-    /// Directories, with everything below them.
+    /// The allowed directories, including their subdirectories.
     pub directories: Option<Vec<PathBuf>>,
 }
 
 impl FlowAccess {
-    /// True if no check can fail.
+    /// Returns true if neither list is set, so that every check passes.
     pub(crate) fn is_unrestricted(&self) -> bool {
         *self == FlowAccess::default()
     }
 
-    /// Checks a flow's parameters and its source. Like the other checks, it may block on the file system.
+    /// Checks the variables and files used by a flow's parameters and source. Like the other checks, this may block on
+    /// the file system.
     pub(crate) fn check_source(&self, flow: &Document) -> Result<(), Reason> {
         flow.params.iter().chain(flow.source.headers()).try_for_each(|(_, text)| self.text(text))?;
         flow.source.given().try_for_each(|source| match source {
@@ -84,12 +86,14 @@ impl FlowAccess {
         }
     }
 
-    /// The operator wrote the connection strings in variables and files, but not one that is in the document.
+    /// Checks a connection string. One from a variable or a file was written by the operator, so its options are
+    /// trusted. One that is inline in the document must not use the node's files or AWS credentials if access is
+    /// restricted.
     fn connection(&self, url: &Secret) -> Result<(), Reason> {
         let uses_iam = matches!(url, Secret::Value(url) if percent::decoded(url).contains("aws_iam"));
         if uses_iam && !self.is_unrestricted() {
-            let why = "a connection string in a document may not have aws_iam, because `[flow-access]` restricts the \
-                       credentials of this node; put the connection string in a variable or a file";
+            let why = "a connection string in a document may not use aws_iam, because `[flow-access]` restricts the \
+                credentials of this node; put the connection string in an environment variable or a file";
             return Err(Reason::new(Code::SecretMissing, why.to_owned()));
         }
         let (Secret::Value(url), Some(_)) = (url, &self.directories) else { return self.secret(url) };
@@ -99,10 +103,11 @@ impl FlowAccess {
             values.any(|value| !matches!(value.split(['&', ' ']).next(), Some("=system")))
         };
         let Some(option) = FILE_OPTIONS.into_iter().find(names_a_file) else { return Ok(()) };
-        let why = "`[flow-access]` restricts the files of this node; put the connection string in a variable or a file";
+        let why = "`[flow-access]` restricts the files of this node; put the connection string in an environment \
+            variable or a file";
         Err(Reason::new(
             Code::SecretMissing,
-            format!("a connection string in a document may not have {option}, because {why}"),
+            format!("a connection string in a document may not use {option}, because {why}"),
         ))
     }
 
@@ -121,7 +126,7 @@ impl FlowAccess {
             return Err(refused(&format!("the file {path}"), "directories"));
         }
         if self.env.is_some() && real.is_some_and(|real| real.starts_with("/proc")) {
-            return Err(refused(&format!("the file {path}, which can show any variable,"), "env"));
+            return Err(refused(&format!("the file {path}, which can expose any environment variable,"), "env"));
         }
         Ok(())
     }
@@ -134,7 +139,8 @@ fn refused(what: &str, list: &str) -> Reason {
     )
 }
 
-/// The path with its links and `..` resolved. Its last parts need not exist yet. None for a link that leads nowhere.
+/// Resolves symlinks and `..` in a path whose last components need not exist yet. Returns `None` for a dangling
+/// symlink.
 fn real_path(path: &Path) -> Option<PathBuf> {
     let path = std::path::absolute(path).ok()?;
     let existing = path.ancestors().find(|part| part.symlink_metadata().is_ok())?;

@@ -1,12 +1,13 @@
-//! Several ways to one thing, begun one after another.
+//! Races several alternatives, such as the addresses of a host, with staggered starts.
 
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use tokio::time::timeout;
 
-/// The first attempt that succeeds. They begin in their order: the next one when one has failed, and also
-/// when nobody has answered for the span of the head start.
+/// Returns the result of the first attempt that succeeds, or the errors of all attempts.
+///
+/// Attempts start in order. The next one starts when an attempt fails, or when none has finished within `head_start`.
 pub(crate) async fn first_of<T, E>(
     attempts: impl Iterator<Item = impl Future<Output = Result<T, E>>>,
     head_start: Duration,

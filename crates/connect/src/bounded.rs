@@ -1,4 +1,4 @@
-//! Reading files that users name, which may be huge or endless.
+//! Reads user-specified files with a size limit, because they may be huge or endless.
 
 use std::{
     fs::File,
@@ -8,25 +8,26 @@ use std::{
 
 use rustix::fs::{Mode, OFlags};
 
-/// The content of a file.
+/// Reads a file of at most `limit` bytes.
 ///
 /// # Errors
-/// It cannot be read, or is longer than `limit` bytes.
+/// Fails if the file cannot be read or is longer than `limit` bytes.
 pub fn read_file(path: impl AsRef<Path>, limit: usize) -> io::Result<Vec<u8>> {
     read(File::open(path)?, limit)
 }
 
-/// The same for a file that a flow names. A named pipe without a writer is empty, and does not block the thread.
+/// Like [`read_file`], for a path from a flow document. A named pipe without a writer reads as empty instead of
+/// blocking the thread.
 pub(crate) fn read_without_waiting(path: &str, limit: usize) -> io::Result<Vec<u8>> {
     let file = rustix::fs::open(path, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())?;
     rustix::fs::fcntl_setfl(&file, OFlags::empty())?;
     read(File::from(file), limit)
 }
 
-/// The same for any stream.
+/// Reads a stream of at most `limit` bytes to its end.
 ///
 /// # Errors
-/// As for [`read_file`].
+/// Same as [`read_file`].
 pub fn read(from: impl Read, limit: usize) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     if from.take(limit as u64 + 1).read_to_end(&mut bytes)? <= limit {

@@ -1,7 +1,7 @@
-//! Whether a server is who it should be: by libpq's rules, so that what `psql` accepts is accepted here.
+//! Verifies server certificates by libpq's rules, so that any certificate that `psql` accepts is accepted here too.
 //!
-//! rustls alone refuses most certificates that people make by PostgreSQL's manual: authorities that serve
-//! themselves, version 1, a common name and no `subjectAltName`.
+//! On its own, rustls rejects most certificates created by following the PostgreSQL manual: CA certificates used as
+//! server certificates, X.509 version 1 certificates, and certificates with a common name but no `subjectAltName`.
 
 use std::{error::Error, net::IpAddr, sync::Arc};
 
@@ -23,29 +23,32 @@ use x509_cert::{
     spki::SubjectPublicKeyInfoOwned,
 };
 
-/// rustls has no error for an authority that has expired, or is not valid yet. It never returns this one itself.
+/// Marks a CA certificate that has expired or is not valid yet. rustls has no error for that case, so we use a variant
+/// that rustls never returns itself.
 const OUTDATED_AUTHORITY: CertificateError = CertificateError::ApplicationVerificationFailure;
 
-/// What is asked of a certificate.
+/// How strictly a server certificate is verified.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Check {
     Nothing,
-    /// Somebody who is trusted vouches for it.
+    /// The certificate must have a trusted issuer.
     Issuer,
-    /// And it is the host's.
+    /// The certificate must have a trusted issuer and match the host name.
     IssuerAndName,
 }
 
-/// Judges servers' certificates. That the server has the key to its certificate is always checked.
+/// Verifies server certificates. Whatever the [`Check`], the server must prove that it has the certificate's private
+/// key.
 #[derive(Debug)]
 pub(crate) struct Judge {
     check: Check,
-    /// What the file of trusted certificates holds: authorities, or the server's own certificate.
+    /// The contents of the trusted certificates file: CA certificates, or the server's own certificate.
     known: Vec<CertificateDer<'static>>,
-    /// Chain and name, against the system's authorities. They vouch for a name only.
+    /// The standard verifier for the system's CAs. It always checks both the chain and the host name, because a public
+    /// CA only vouches for a name.
     usual: Option<Arc<WebPkiServerVerifier>>,
     provider: Arc<CryptoProvider>,
-    /// What people call that file.
+    /// The name of the setting that specifies the trusted certificates file, for error messages.
     file: &'static str,
 }
 
@@ -57,12 +60,12 @@ impl Judge {
         provider: &Arc<CryptoProvider>,
         file: &'static str,
     ) -> Judge {
-        // Fails only if there is no authority at all.
+        // Building the verifier only fails if the system has no CA certificates.
         let usual = WebPkiServerVerifier::builder_with_provider(system.into(), Arc::clone(provider)).build().ok();
         Judge { check, known, usual, provider: Arc::clone(provider), file }
     }
 
-    /// The known certificates that may issue others, and that are `wanted`.
+    /// Returns the trusted certificates that may issue other certificates and satisfy `wanted`.
     fn issuers(&self, wanted: impl Fn(&TbsCertificate) -> bool) -> RootCertStore {
         let is_issuer =
             |der: &&CertificateDer<'_>| read(der).is_some_and(|it| may_issue(&it) && wanted(&it.tbs_certificate));
@@ -71,7 +74,7 @@ impl Judge {
         issuers
     }
 
-    /// By what the file of trusted certificates holds, as libpq does it.
+    /// Verifies a certificate against the trusted certificates file, as libpq does.
     fn by_known(
         &self,
         presented: &CertificateDer<'_>,
@@ -80,7 +83,7 @@ impl Judge {
         now: UnixTime,
     ) -> Result<(), CertificateError> {
         let certificate = read(presented).ok_or(CertificateError::BadEncoding)?.tbs_certificate;
-        // A server that shows the very certificate that is trusted, and has its key, needs no issuer.
+        // If the server presents a certificate that is itself in the trusted file, no issuer is needed.
         if !self.known.contains(presented) && !self.issued_first_version(presented, now) {
             if certificate.version == Version::V1 && between.is_empty() {
                 return Err(CertificateError::UnknownIssuer);
@@ -89,7 +92,7 @@ impl Judge {
             let parsed = ParsedCertificate::try_from(presented).map_err(of_certificate)?;
             let chain =
                 |issuers| verify_server_cert_signed_by_trust_anchor(&parsed, &issuers, between, now, algorithms);
-            // rustls ignores the dates of an authority, and libpq does not.
+            // rustls ignores the validity period of a CA certificate, but libpq checks it.
             if let Err(error) = chain(self.issuers(|issuer| is_current(issuer, now).is_ok())) {
                 let is_outdated = chain(self.issuers(|_| true)).is_ok();
                 return Err(if is_outdated { OUTDATED_AUTHORITY } else { of_certificate(error) });
@@ -102,8 +105,10 @@ impl Judge {
         Ok(())
     }
 
-    /// A certificate of version 1, which rustls does not read, signed by an authority that is known. It has
-    /// names, dates and a key and nothing that could restrict it, so this one link is all there is to check.
+    /// Returns true if `presented` is a version 1 certificate signed by a trusted CA.
+    ///
+    /// rustls cannot parse version 1. Such a certificate has only names, dates and a key, and no extensions that could
+    /// restrict it, so this one signature is the whole chain to check.
     fn issued_first_version(&self, presented: &CertificateDer<'_>, now: UnixTime) -> bool {
         let Some(certificate) = read(presented).filter(|c| c.tbs_certificate.version == Version::V1) else {
             return false;
@@ -174,7 +179,7 @@ impl ServerCertVerifier for Judge {
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
         let key = read(presented).and_then(|c| c.tbs_certificate.subject_public_key_info.to_der().ok());
         let key = SubjectPublicKeyInfoDer::from(key.ok_or(CertificateError::BadEncoding)?);
-        // The key is all that is needed of a certificate here, whatever its version.
+        // Only the certificate's public key is needed here, so this works for any certificate version.
         verify_tls13_signature_with_raw_key(message, &key, signed, &self.provider.signature_verification_algorithms)
     }
 
@@ -183,14 +188,15 @@ impl ServerCertVerifier for Judge {
     }
 }
 
-/// The sentence in an error of a handshake, if a certificate was refused.
+/// Returns a readable explanation if a TLS handshake error was caused by a rejected certificate or by a failed
+/// negotiation.
 pub(crate) fn refusal(error: &(dyn Error + 'static)) -> Option<String> {
     let io = error.downcast_ref::<std::io::Error>().or_else(|| error.source()?.downcast_ref())?;
     match io.get_ref()?.downcast_ref::<rustls::Error>()? {
         rustls::Error::InvalidCertificate(CertificateError::Other(sentence)) => Some(sentence.to_string()),
         rustls::Error::AlertReceived(AlertDescription::HandshakeFailure) => {
-            let what = "the server knows no way to encrypt that is known here, too";
-            let remedy = "if its key is of P-521, or of RSA with less than 2048 bits, make one of P-256";
+            let what = "the server and Tenure have no cipher suite or signature algorithm in common";
+            let remedy = "if the server's key is P-521, or RSA with fewer than 2048 bits, replace it with a P-256 key";
             Some(format!("{what}; {remedy}"))
         }
         _ => None,
@@ -200,35 +206,41 @@ pub(crate) fn refusal(error: &(dyn Error + 'static)) -> Option<String> {
 fn remedy(error: &CertificateError, presented: &CertificateDer<'_>, host: &ServerName<'_>, file: &str) -> String {
     let host = host.to_str();
     let kind = if host.parse::<IpAddr>().is_ok() { "IP" } else { "DNS" };
-    let better = format!("make a version 3 certificate with openssl's -addext subjectAltName={kind}:{host}");
+    let better = format!("create a version 3 certificate with openssl's -addext subjectAltName={kind}:{host}");
     match error {
         _ if *error == OUTDATED_AUTHORITY => {
-            format!("the authority in {file} that issued the server's certificate has expired, or is not valid yet")
+            format!("the CA certificate in {file} that issued the server's certificate has expired or is not valid yet")
         }
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
             "the server's certificate has expired".to_owned()
         }
         CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => {
-            "the server's certificate is not valid yet; compare the clocks".to_owned()
+            "the server's certificate is not valid yet; check the clocks of this node and the server".to_owned()
         }
         CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
-            format!("the server's certificate is not for {host}; connect to a name that it has, or {better}")
+            format!(
+                "the server's certificate is not valid for {host}; connect with a name that the certificate \
+                 lists, or {better}"
+            )
         }
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
             format!(
-                "the server's certificate comes from nobody who is trusted here; give a file with its issuer's certificate, \
-                 or the server's own, as {file}"
+                "the server's certificate was not issued by a trusted CA; set {file} to a file that contains \
+                 the issuer's certificate or the server's own"
             )
         }
         _ => {
             let what = match read(presented).map(|certificate| certificate.tbs_certificate) {
-                Some(certificate) if certificate.version != Version::V3 => "it is of version 1".to_owned(),
+                Some(certificate) if certificate.version != Version::V3 => "it is a version 1 certificate".to_owned(),
                 Some(certificate) if is_authority(&certificate) == Some(true) => {
-                    "it is an authority's, CA:TRUE".to_owned()
+                    "it is a CA certificate, with CA:TRUE".to_owned()
                 }
                 _ => error.to_string(),
             };
-            format!("the server's certificate cannot be checked ({what}); name it itself in {file}, or {better}")
+            format!(
+                "the server's certificate cannot be verified ({what}); add the certificate itself to {file}, or \
+                 {better}"
+            )
         }
     }
 }
@@ -244,13 +256,13 @@ fn read(der: &CertificateDer<'_>) -> Option<Certificate> {
     Certificate::from_der(der).ok()
 }
 
-/// What it says of itself; older ones say nothing.
+/// Returns the certificate's CA flag, or `None` if it has no basic constraints, as is the case for older certificates.
 fn is_authority(certificate: &TbsCertificate) -> Option<bool> {
     certificate.get::<BasicConstraints>().ok()?.map(|(_, constraints)| constraints.ca)
 }
 
-/// A server's certificate among the known ones vouches for itself only. Those of version 1 cannot say what they
-/// are: a certificate that signed itself is an authority.
+/// Returns true if a trusted certificate may issue others. A trusted server certificate only vouches for itself.
+/// Version 1 certificates have no CA flag, so they count as a CA if they are self-signed.
 fn may_issue(certificate: &Certificate) -> bool {
     let certificate = &certificate.tbs_certificate;
     let is_root = certificate.version == Version::V1 && certificate.issuer == certificate.subject;
@@ -266,7 +278,8 @@ fn is_current(certificate: &TbsCertificate, now: UnixTime) -> Result<(), Certifi
     }
 }
 
-/// The common name counts if there is no alternative name of the host's kind.
+/// Returns true if the certificate is valid for `host`. The common name is only used if there is no alternative name of
+/// the same type (DNS name or IP address) as `host`.
 fn is_for(certificate: &TbsCertificate, host: &ServerName<'_>) -> bool {
     let Ok(alternative) = certificate.get::<SubjectAltName>() else { return false };
     let alternative = alternative.map(|(_, names)| names.0).unwrap_or_default();
@@ -287,7 +300,8 @@ fn is_for(certificate: &TbsCertificate, host: &ServerName<'_>) -> bool {
     })
 }
 
-/// `*.example.com` covers one label, as everywhere.
+/// Returns true if a name in a certificate matches `host`. As usual, the wildcard in `*.example.com` matches exactly
+/// one label.
 fn covers(name: &str, host: &str) -> bool {
     let host = host.trim_end_matches('.');
     let below = |suffix: &str| host.split_once('.').is_some_and(|(_, rest)| rest.eq_ignore_ascii_case(suffix));
@@ -307,7 +321,8 @@ fn is_signed(
         .any(|algorithm| algorithm.verify_signature(key.subject_public_key.raw_bytes(), message, signature).is_ok())
 }
 
-/// An algorithm's identifier without its frame, as rustls compares them.
+/// Returns the DER encoding of an algorithm identifier without its outer tag and length, which is the form that rustls
+/// compares.
 fn inner<T: Tagged + EncodeValue>(algorithm: &T) -> Option<Vec<u8>> {
     Any::encode_from(algorithm).ok().map(|any| any.value().to_vec())
 }

@@ -1,4 +1,4 @@
-//! The node's entry point to everything in this crate: run a flow once, close a fence, look at fences.
+//! The node's entry point to this crate: runs one attempt of a flow, raises a fence, or reads fences.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -26,35 +26,36 @@ use crate::{
     world::World,
 };
 
-/// What a node hands to its connectors.
+/// The dependencies that a node passes to [`Connectors::new`].
 pub struct Setup {
-    /// The clock.
+    /// The clock and task spawner.
     pub world: Arc<dyn World>,
-    /// Who opens sources.
+    /// Opens sources.
     pub opener: Arc<dyn Opener>,
-    /// Where sinks come from.
+    /// Opens sinks.
     pub sinks: Arc<dyn SinkOpener>,
 }
 
-/// Where a flow's sink comes from: the real ones, or a model's.
+/// Opens the sinks of flows. It is implemented for the real sinks and for simulated ones.
 pub trait SinkOpener: Send + Sync {
-    /// The flow's handle to its sink. Nothing is connected yet, but files may be read (secrets,
-    /// certificates); not on the thread that awaits it, because others wait there. The call itself
-    /// does nothing; all work is the future's.
+    /// Returns the flow's handle to its sink, without connecting yet.
+    ///
+    /// Files such as secrets and certificates may be read, but not on the thread that awaits the future, because other
+    /// tasks share that thread. No work happens until the future is polled.
     ///
     /// # Errors
-    /// A secret that is not set, or an address that cannot be read.
+    /// Fails if a secret is not set or an address cannot be parsed.
     fn open(&self, spec: Arc<Spec>) -> BoxFuture<'static, Result<Arc<dyn FlowSink>, Reason>>;
 
-    /// The fences of those flows, one statement per sink. A flow whose sink has no row has `None`.
-    /// The call itself does nothing; all work is the future's.
+    /// Reads the fences of the given flows, with one statement per sink. The result is `None` for a flow that has no
+    /// fence row. No work happens until the future is polled.
     fn look(&self, flows: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, Looked>;
 }
 
-/// Per flow: the token that its sink holds, or why that could not be learned.
+/// For each flow, the fencing token stored in its sink, or the reason why it could not be read.
 pub type Looked = BTreeMap<FlowId, Result<Option<Token>, Reason>>;
 
-/// One per node. Cheap to clone.
+/// Runs flows and accesses their fences. Each node has one instance, which is cheap to clone.
 #[derive(Clone)]
 pub struct Connectors {
     world: Arc<dyn World>,
@@ -64,13 +65,14 @@ pub struct Connectors {
 }
 
 impl Connectors {
-    /// The connectors that the setup names.
+    /// Creates the connectors from their dependencies.
     pub fn new(setup: Setup) -> Connectors {
         Connectors { world: setup.world, opener: setup.opener, sinks: setup.sinks, memory: MemoryBudget::default() }
     }
 
-    /// One attempt's whole life: claim, open, read and write until it ends. Nothing outlives the
-    /// future. A panic of a connector comes out of it; the caller contains it.
+    /// Runs one attempt of a flow: claims the fence, opens the source, then reads and writes until the attempt ends.
+    ///
+    /// No work outlives the future. A panic in a connector propagates to the caller, which must catch it.
     pub fn run(
         &self,
         grant: Grant,
@@ -80,7 +82,7 @@ impl Connectors {
         on_phase: OnPhase,
     ) -> BoxFuture<'static, Exit> {
         let (opener, world, memory) = (self.opener.clone(), self.world.clone(), self.memory.clone());
-        // Not an async block: it would keep all this once more while the flow runs.
+        // An async block would keep a second copy of all these values in memory while the flow runs.
         let flow = self.sinks.open(Arc::clone(&spec)).then(move |sink| match opener.room().and(sink) {
             Ok(sink) => {
                 Either::Left(pipeline::run(Parts { grant, spec, sink, opener, world, memory, stop, gauge, on_phase }))
@@ -90,13 +92,14 @@ impl Connectors {
         Box::pin(flow)
     }
 
-    /// What a flow waits for whose source is being opened, besides its upstream's answer.
+    /// Returns the reason why opening a flow's source is blocked, if it is waiting for anything other than the
+    /// upstream's response.
     pub fn hurdle(&self, document: &Document) -> Option<Reason> {
         self.opener.hurdle(document)
     }
 
-    /// Raises the flow's fence to the grant's token and runs nothing: afterwards no write of any
-    /// smaller token can enter the sink. The user's table may be missing, or not fit the flow.
+    /// Raises the flow's fence to the grant's token without running the flow. Afterwards the sink rejects every write
+    /// with a smaller token. This works even if the user's table is missing or does not match the flow.
     ///
     /// # Errors
     /// See [`ClaimError`].
@@ -118,7 +121,7 @@ impl Connectors {
             if let Some(check) = sink.check() {
                 return check.await;
             }
-            // Each host may have its own file, which the first flow creates.
+            // A missing SQLite file is not an error: each host may have its own file, which the first flow creates.
             if matches!(spec.sink, Sink::Sqlite(_)) {
                 return Ok(());
             }
@@ -127,7 +130,7 @@ impl Connectors {
         })
     }
 
-    /// What the sinks' fences say about these flows. Claims and changes nothing.
+    /// Reads the fences of the given flows from their sinks, without claiming or changing anything.
     pub fn look(&self, flows: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, Looked> {
         let sinks = Arc::clone(&self.sinks);
         Box::pin(async move { sinks.look(flows).await })

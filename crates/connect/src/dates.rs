@@ -6,20 +6,21 @@ use tenure_core::flow::spec::DateOrder;
 
 use crate::timestamp;
 
-/// What the date in a text means.
+/// The result of interpreting the date in a text.
 #[derive(PartialEq, Eq, Debug)]
 pub(crate) enum Reading {
-    /// The text with its date in ISO 8601.
+    /// The text with its date rewritten in ISO 8601.
     Iso(String),
-    /// Day and month could be swapped, and nothing says which comes first.
+    /// The date is valid with either the day or the month first, and no order was specified.
     Ambiguous,
-    /// The calendar has no such day.
+    /// The date does not exist in the calendar.
     Impossible,
 }
 
-/// Reads the date in a text; none if it has no date of this kind. A date with dots is always read day first. Other
-/// dates are read in the given order, or without one in the only order that gives a real day.
-/// An array or a range may have several.
+/// Interprets the date in a text. Returns `None` if the text has no date that starts with a day or month.
+///
+/// A date with dots is always read day first. Other dates are read in `order` or, if that is `None`, in the only order
+/// that gives a valid date. An array or a range may contain several dates.
 pub(crate) fn read(text: &str, order: Option<DateOrder>) -> Option<Reading> {
     if !text.trim_start().starts_with(['{', '[', '(']) {
         return read_one(text, order);
@@ -39,13 +40,13 @@ fn read_one(text: &str, order: Option<DateOrder>) -> Option<Reading> {
     let (span, separator, [first, second, year]) = find(text)?;
     let has_century = year.len() == 4;
     let [first, second, year]: [u32; 3] = [first, second, year].map(|digits| digits.parse().unwrap_or_default());
-    // PostgreSQL draws the line between the centuries at the same year.
+    // PostgreSQL uses the same cut-off for two-digit years.
     let year = if has_century { year } else { year + if year < 70 { 2000 } else { 1900 } };
     let iso = |day, month| Some(format!("{year:04}-{month:02}-{day:02}")).filter(|it| timestamp::date(it).is_some());
     let date =
         match (if separator == '.' { Some(DateOrder::Dmy) } else { order }, iso(first, second), iso(second, first)) {
             (Some(DateOrder::Dmy), date, _) | (Some(DateOrder::Mdy), _, date) => date,
-            // The year could be the first number, too.
+            // With a two-digit year, the first number could also be the year.
             (None, ..) if !has_century => return Some(Reading::Ambiguous),
             (None, Some(one), Some(other)) if one != other => return Some(Reading::Ambiguous),
             (None, one, other) => one.or(other),
@@ -54,7 +55,8 @@ fn read_one(text: &str, order: Option<DateOrder>) -> Option<Reading> {
     Some(date.map_or(Reading::Impossible, with))
 }
 
-/// The first three numbers with one separator between them, unless they start with a year.
+/// Finds the first three numbers that are joined by the same separator. Returns `None` if they cannot be a date that
+/// ends with the year.
 fn find(text: &str) -> Option<(Range<usize>, char, [&str; 3])> {
     let bytes = text.as_bytes();
     let starts_word = |at: &usize| *at == 0 || matches!(bytes[at - 1], b' ' | b'\t');
@@ -64,10 +66,11 @@ fn find(text: &str) -> Option<(Range<usize>, char, [&str; 3])> {
     is_date.then_some((start..start + length, separator, numbers))
 }
 
-/// A date may follow a weekday or a time, but not a long text.
+/// Number of bytes at the start of a text in which a date may begin. This allows for a leading weekday or time, but not
+/// for a long text.
 const MAX_OFFSET: usize = 40;
 
-/// Their length in bytes, their separator, and their digits.
+/// Parses three numbers at the start of `text`. Returns their total length in bytes, their separator, and their digits.
 fn three_numbers(text: &str) -> Option<(usize, char, [&str; 3])> {
     fn number(text: &str) -> Option<(&str, &str)> {
         Some(text.split_at(text.bytes().take_while(u8::is_ascii_digit).count())).filter(|(it, _)| !it.is_empty())

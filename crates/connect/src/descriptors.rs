@@ -1,7 +1,7 @@
-//! How many files this process may have open, sockets among them, and for whom the last ones are kept.
+//! Manages the limit on open files and sockets, and reserves the last descriptors for the API and the store.
 //!
-//! The kernel gives the lowest number that is free. So the number of a descriptor that was just opened
-//! tells how full the table is, and nobody has to count.
+//! The kernel always allocates the lowest free descriptor number. The number of a newly opened descriptor therefore
+//! shows how full the table is, and no counting is needed.
 
 use std::{
     io,
@@ -22,45 +22,46 @@ use rustix::{
 };
 use tenure_core::flow::{Reason, reason::Code};
 
-/// So many are not for flows. When all flows that fit are running, people still ask and suspend, other
-/// servers call, a snapshot is written, and a sink's lost connections are made anew.
+/// Number of descriptors that flows may not use. A node that is full of flows must still serve API requests and other
+/// servers, write snapshots, and reconnect to sinks.
 const RESERVE: u64 = 100;
 
-/// How often the log says that there is no more room, however many ask.
+/// Minimum time between two log warnings about running out of descriptors.
 const TOLD_EVERY: Duration = Duration::from_secs(60);
 
-/// What this process was started with.
+/// The open file limit that this process was started with.
 static INHERITED: OnceLock<Rlimit> = OnceLock::new();
 
-/// Lets this process open as many files as the system allows: thousands of feeds are thousands of
-/// sockets, and the usual soft limit is 1,024.
+/// Raises this process's open file limit to the hard limit. Thousands of feeds need thousands of sockets, and the usual
+/// soft limit is 1,024.
 pub fn raise_limit() {
     let limit = getrlimit(Resource::Nofile);
     INHERITED.get_or_init(|| limit);
-    // Where it is not allowed, the limit stays, and the call that reaches it says so.
+    // If this is not permitted, the old limit stays, and the operation that reaches it reports the error.
     let _best_effort = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
 }
 
-/// The limit from before it was raised, for the commands that this process starts: there are programs
-/// that fail beyond 1,024 (`select`), or close every number that they might have.
+/// Returns the open file limit from before it was raised, for use in child processes. Some programs fail with
+/// descriptors above 1,024 (`select`), and others close every descriptor number up to the limit.
 pub(crate) fn inherited_limit() -> Option<Rlimit> {
     INHERITED.get().copied()
 }
 
-/// Whether one more flow may open something here. To be asked right before, with nothing awaited in
-/// between: thousands of flows start together.
+/// Checks that there is a free descriptor for one more flow. Call this immediately before opening, with no `.await` in
+/// between, because thousands of flows may start at once.
 ///
 /// # Errors
-/// The reason that the flow waits for, with the remedy.
+/// Returns the reason why the flow must wait, including the remedy.
 pub fn room() -> Result<(), Reason> {
     room_for(1).map(drop)
 }
 
-/// Room for files that are opened one after the other, which may take a while; kept until it is dropped.
+/// A reservation of descriptors for files that are opened one after another, which may take a while. It is released on
+/// drop.
 #[derive(Debug)]
 pub(crate) struct Room(u64);
 
-/// What is kept in all [`Room`]s.
+/// Total number of descriptors currently reserved by all [`DescriptorReservation`]s.
 static KEPT: AtomicU64 = AtomicU64::new(0);
 
 impl Drop for Room {
@@ -69,7 +70,7 @@ impl Drop for Room {
     }
 }
 
-/// The same for so many files.
+/// Like [`room`], but checks for `files` descriptors and reserves them.
 ///
 /// # Errors
 /// See [`room`].
@@ -78,11 +79,11 @@ pub(crate) fn room_for(files: u64) -> Result<Room, Reason> {
     let room = Room(files);
     let Some(limit) = getrlimit(Resource::Nofile).current else { return Ok(room) };
     let reserve = reserve(limit);
-    // One number that is free says nothing of the next ones.
+    // One free number does not prove that the following ones are free, so probe once per file.
     let probes: io::Result<Vec<UnixDatagram>> = (0..files).map(|_| UnixDatagram::unbound()).collect();
     let is_free = match probes {
         Ok(probes) => probes.iter().map(number).max().unwrap_or(0) + kept < limit - reserve,
-        // Anything else is for what is opened next to tell, in its own words.
+        // Other errors are left for the real open to report, with its own context.
         Err(error) => !is_out_of_numbers(&error),
     };
     if is_free {
@@ -90,21 +91,22 @@ pub(crate) fn room_for(files: u64) -> Result<Room, Reason> {
     }
     tell(limit);
     let detail = format!(
-        "this node may have {limit} files open and keeps the last {reserve} for its API and its store: the flow waits until \
-         another one ends here; to run more, raise the limit and start the node again (`ulimit -n`, or LimitNOFILE= in its \
-         systemd unit)"
+        "this node has reached its limit of {limit} open files, of which {reserve} are reserved for the API \
+         and the store; the flow waits until another flow stops on this node; to run more flows, raise the \
+         limit (`ulimit -n`, or LimitNOFILE= in the systemd unit) and restart the node"
     );
     Err(Reason::new(Code::Paced, detail))
 }
 
-/// How many connections one port keeps open. A node has up to three ports, and its flows need files, too.
+/// Returns the maximum number of open connections per listening port. A node has up to three ports, and its flows need
+/// descriptors too.
 pub fn connections_per_port() -> usize {
     const MOST: u64 = 10_000;
     getrlimit(Resource::Nofile).current.map_or(MOST, |limit| (limit / 4).clamp(8, MOST)) as usize
 }
 
-/// Whether what was just opened is a call's to keep. The last ones are the store's alone: without it
-/// the node would end.
+/// Returns whether a newly accepted connection may stay open. The very last descriptors are reserved for the store,
+/// because the node would exit without it.
 pub fn may_keep(call: &impl AsFd) -> bool {
     let Some(limit) = getrlimit(Resource::Nofile).current else { return true };
     let may = number(call) < limit - reserve(limit) / 2;
@@ -121,19 +123,19 @@ fn tell(limit: u64) {
         *told = Some(Instant::now());
         tracing::warn!(
             limit,
-            "almost all files that this node may open are open: flows wait, and at the end calls are turned away; raise the \
-             limit (`ulimit -n`, or LimitNOFILE= in its systemd unit)"
+            "the node is close to its open file limit, so flows wait to start and incoming connections may \
+             be refused; raise the limit (`ulimit -n`, or LimitNOFILE= in the systemd unit)"
         );
     }
 }
 
-/// Of a small limit a quarter.
+/// Returns the number of reserved descriptors, which is at most a quarter of `limit`.
 fn reserve(limit: u64) -> u64 {
     RESERVE.min(limit / 4)
 }
 
 fn number(file: &impl AsFd) -> u64 {
-    // The kernel gives no negative ones.
+    // A valid descriptor is never negative.
     u64::try_from(file.as_fd().as_raw_fd()).unwrap_or(0)
 }
 

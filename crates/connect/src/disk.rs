@@ -1,8 +1,9 @@
-//! What kind of disk files are on: some of them other machines have, too, and some end with their container.
+//! Detects the kind of file system that a path is on. Some are shared with other machines, and some are lost when their
+//! container stops.
 
 use std::path::Path;
 
-/// What Linux calls file systems whose files may be open on other machines: NFS, SMB (three numbers), 9P, AFS,
+/// Linux magic numbers of file systems whose files may be open on other machines: NFS, SMB (three numbers), 9P, AFS,
 /// Ceph and Coda.
 const NETWORK: [u32; 8] =
     [0x6969, 0x517b, 0xff53_4d42, 0xfe53_4d42, 0x0102_1997, 0x5346_414f, 0x00c3_6400, 0x7375_7245];
@@ -12,23 +13,23 @@ const OVERLAY: u32 = 0x794c_7630;
 /// A kind of file system.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Disk {
-    /// This machine's.
+    /// A file system that is local to this machine.
     Local,
-    /// Other machines may have its files open.
+    /// A network file system, whose files may be open on other machines.
     Network,
-    /// A program's (FUSE): that may be sshfs, or something local.
+    /// A FUSE file system, which may be remote (sshfs) or local.
     Fuse,
-    /// Layers over an image, as containers have.
+    /// An overlay file system, such as the root of a container.
     Layers,
 }
 
 impl Disk {
-    /// The one on which a file is, or would be.
+    /// Returns the kind of file system that `path` is on, or would be on if it were created.
     pub fn under(path: &Path) -> Disk {
         let here = Path::new(".");
         let above = path.ancestors().map(|path| if path.as_os_str().is_empty() { here } else { path });
         let found = above.filter_map(|path| rustix::fs::statfs(path).ok()).next();
-        // The type of the number differs from platform to platform; its lower half does not.
+        // The integer type of `f_type` differs between platforms, but its lower 32 bits are the same.
         match found.map(|found| found.f_type as u32) {
             Some(FUSE) => Disk::Fuse,
             Some(OVERLAY) => Disk::Layers,

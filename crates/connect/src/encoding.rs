@@ -1,11 +1,14 @@
-//! Text that is not UTF-8.
+//! Converts text in other character encodings to UTF-8.
 
 use std::borrow::Cow;
 
 use encoding_rs::{Encoding, UTF_8};
 
-/// A body converted to UTF-8, if its byte order mark or `named` says that it is in another encoding. None if it is to
-/// be used as it is. Senders often name a legacy encoding and send UTF-8, which legacy text hardly ever is.
+/// Converts a body to UTF-8 if its byte order mark, or the declared encoding `named`, indicates another encoding.
+/// Returns `None` if the body should be used unchanged.
+///
+/// Senders often declare a legacy encoding but send UTF-8. Real legacy text is hardly ever valid UTF-8, so a body that
+/// is valid UTF-8 is not converted.
 pub fn to_utf8(bytes: &[u8], named: Option<&'static Encoding>) -> Option<String> {
     let is_plausible = |named: &&'static Encoding| !named.is_ascii_compatible() || std::str::from_utf8(bytes).is_err();
     let (encoding, mark) = Encoding::for_bom(bytes).or_else(|| Some((named.filter(is_plausible)?, 0)))?;
@@ -14,7 +17,8 @@ pub fn to_utf8(bytes: &[u8], named: Option<&'static Encoding>) -> Option<String>
     text.flatten().map(Cow::into_owned)
 }
 
-/// The text of a file: UTF-8, or UTF-16 with a byte order mark. The mark is removed. None if it is neither.
+/// Decodes a file that is UTF-8, or UTF-16 with a byte order mark, and removes the mark. Returns `None` for any other
+/// content.
 pub fn text_of(bytes: &[u8]) -> Option<Cow<'_, str>> {
     let (encoding, mark) = Encoding::for_bom(bytes).unwrap_or((UTF_8, 0));
     encoding.decode_without_bom_handling_and_without_replacement(&bytes[mark..])

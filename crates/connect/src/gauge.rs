@@ -1,4 +1,4 @@
-//! What a running flow shows to the outside: counters and its phase. No decision rests on them.
+//! The counters and the phase of a running flow. They are for reporting only, and no decision depends on them.
 
 use std::{
     sync::{
@@ -15,82 +15,82 @@ use tenure_core::{
 
 use crate::{record::Position, sink::FlowSink};
 
-/// One per grant; written by the pipeline, read by the node. All counters only rise.
+/// Statistics for one grant, written by the pipeline and read by the node. The counters never decrease.
 #[derive(Default)]
 pub struct Gauge {
     phase: AtomicU8,
     /// Bytes received.
     pub bytes: AtomicU64,
-    /// Records settled (durable in the sink).
+    /// Records committed (durable in the sink).
     pub settled: AtomicU64,
-    /// Bad records kept aside.
+    /// Records rejected.
     pub rejected: AtomicU64,
-    /// Records dropped because they were stored before.
+    /// Records dropped as duplicates of records that are already stored.
     pub repeated: AtomicU64,
-    /// Records that the flow does not want; see the codec's `where`.
+    /// Records dropped by the codec's `where` filter.
     pub unwanted: AtomicU64,
-    /// Bytes of records that had no end yet when their connection ended, and that the feed will send again.
+    /// Bytes of records that were incomplete when their connection closed. The feed will send those records again.
     pub unfinished: AtomicU64,
-    /// When the last record came, in milliseconds of the node's clock; 0 before the first. What is not wanted
-    /// is none.
+    /// When the last record arrived, in milliseconds on the node's clock, or 0 before the first record. Filtered
+    /// records do not count.
     pub last_record: AtomicU64,
-    /// Since when the batch under way has been with the sink.
+    /// How long the current batch has been waiting for the sink to commit it.
     pub writing: Since,
-    /// Since when the feed has waited for a sink that is slow.
+    /// How long a slow sink has been holding back the feed.
     pub slow: Since,
-    /// Since when no record has been above the highest position.
+    /// How long the feed has sent only records at or below the highest position seen.
     pub repeating: Since,
-    /// Whether the latest of those was below a position that its own connection had passed.
+    /// Whether the latest repeated record was below a position already seen on the same connection.
     pub went_back: AtomicBool,
-    /// Whether records were stored whose position was not above every earlier one.
+    /// Whether any record was stored with a position that was not above all earlier positions.
     pub is_out_of_order: AtomicBool,
-    /// Set when the attempt ends, if it has got its feed further.
+    /// Set when the attempt ends, if the attempt made progress in the feed.
     pub made_progress: AtomicBool,
-    /// Since when what came is the beginning of one record.
+    /// How long the received data has consisted only of the start of one incomplete record.
     pub unended: Since,
-    /// The first column, counted from 1, that was empty in every record so far; 0 if none was, or if too few
-    /// records have come to say so.
+    /// The first column (1-based) that has been empty in every record so far. It is 0 if there is no such column, or if
+    /// too few records have arrived to judge.
     pub empty_column: AtomicU64,
     sink: OnceLock<Arc<dyn FlowSink>>,
     position: Mutex<Option<Position>>,
     quotes: Mutex<Option<Box<Quotes>>>,
 }
 
-/// What the upstream sent, without secrets. Most flows have nothing here.
+/// Excerpts of what the upstream sent, with secrets removed. Most flows have none.
 #[derive(Default)]
 struct Quotes {
     symptom: Option<(Symptom, Moment)>,
     rejected: Option<String>,
 }
 
-/// Since when something is so, if it is.
+/// Tracks how long a condition has been true.
 #[derive(Debug, Default)]
 pub struct Since(AtomicU64);
 
 impl Since {
-    /// It is so; it may have been so for a while.
+    /// Marks the condition as true from `since`. If it is already true, the earlier start time is kept.
     pub fn holds(&self, since: Moment) {
-        // Only the pipeline writes, so nothing is lost between the two.
+        // Only the pipeline writes this value, so there is no race between the load and the store.
         if self.0.load(Ordering::Relaxed) == 0 {
             self.0.store(since.0.max(1), Ordering::Relaxed);
         }
     }
 
-    /// It is not so.
+    /// Marks the condition as false.
     pub fn is_over(&self) {
         if self.0.load(Ordering::Relaxed) != 0 {
             self.0.store(0, Ordering::Relaxed);
         }
     }
 
-    /// For how long it has been so.
+    /// Returns how long the condition has been true, or `None` if it is false.
     pub fn span(&self, now: Moment) -> Option<Duration> {
         let since = self.0.load(Ordering::Relaxed);
         (since != 0).then(|| now.since(Moment(since)))
     }
 }
 
-/// How far a pipeline has come.
+/// The phase that a pipeline is in.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PipelinePhase {
     /// Claiming the fence.
@@ -99,17 +99,17 @@ pub enum PipelinePhase {
     Opening,
     /// The source is open.
     Running,
-    /// Flushing before it ends.
+    /// Flushing buffered records before the pipeline exits.
     Stopping,
 }
 
 impl Gauge {
-    /// Moves on; called by the pipeline only.
+    /// Sets the current phase. Only the pipeline calls this.
     pub fn enter(&self, phase: PipelinePhase) {
         self.phase.store(phase as u8, Ordering::Release);
     }
 
-    /// How far it has come.
+    /// Returns the pipeline's current phase.
     pub fn phase(&self) -> PipelinePhase {
         match self.phase.load(Ordering::Acquire) {
             0 => PipelinePhase::Claiming,
@@ -119,17 +119,17 @@ impl Gauge {
         }
     }
 
-    /// The feed's position that the sink has made durable; the latest one.
+    /// Returns the latest position that the sink has committed.
     pub fn position(&self) -> Option<Position> {
         self.position.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// The sink has made that position durable, or had it.
+    /// Records a position that the sink has just committed, or already held when the flow started.
     pub(crate) fn reaches(&self, position: Position) {
         *self.position.lock().unwrap_or_else(PoisonError::into_inner) = Some(position);
     }
 
-    /// What has been wrong with the messages since the last good record, and for how long.
+    /// Returns the problem seen in the upstream's messages since the last good record, and how long it has lasted.
     pub fn symptom(&self, now: Moment) -> Option<(Symptom, Duration)> {
         self.quotes().as_ref()?.symptom.clone().map(|(symptom, since)| (symptom, now.since(since)))
     }
@@ -143,7 +143,7 @@ impl Gauge {
         *known = symptom.map(|symptom| (symptom, since));
     }
 
-    /// The latest record that the codec rejected, with its error.
+    /// Returns the latest record that the codec rejected, with its error.
     pub fn last_rejected(&self) -> Option<String> {
         self.quotes().as_ref()?.rejected.clone()
     }
@@ -156,9 +156,9 @@ impl Gauge {
         self.quotes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whom to ask for a remark.
+    /// Sets the sink that [`Gauge::blocked`] and [`Gauge::warning`] query.
     pub fn writes_to(&self, sink: &Arc<dyn FlowSink>) {
-        // A gauge has one attempt, and that one has one sink.
+        // A gauge belongs to one attempt, which has one sink, so this is only ever set once.
         let _first = self.sink.set(Arc::clone(sink));
     }
 
@@ -167,7 +167,7 @@ impl Gauge {
         self.sink.get().and_then(|sink| sink.blocked())
     }
 
-    /// What the sink has to say of itself; see [`FlowSink::remark`].
+    /// Returns the sink's current warning, if any. See [`FlowSink::warning`].
     pub fn remark(&self) -> Option<Reason> {
         self.sink.get().and_then(|sink| sink.remark())
     }

@@ -1,5 +1,7 @@
-//! The one way out for HTTP: resolve, judge the address, dial that address, TLS, one request. No redirect is followed and
-//! no proxy is asked, since either would lead to an address that nobody has judged.
+//! The HTTP client for all outgoing requests. It resolves the host, checks that the address is allowed, connects to
+//! exactly that address, sets up TLS and sends one request.
+//!
+//! It follows no redirects and uses no proxy, because either would lead to an address that has not been checked.
 
 use std::{
     fmt,
@@ -38,43 +40,45 @@ use crate::{
     },
 };
 
-/// What a connection reads at once, and the longest head of an answer. Feeds are many.
+/// Maximum size of a connection's read buffer, which also limits the response headers. It is small because a node has
+/// many feeds.
 const BUFFER_MAX: usize = 64 * 1024;
 
-/// The `User-Agent` of requests that name none.
+/// The `User-Agent` for requests that do not set their own.
 pub(crate) const AGENT: &str = concat!("tenure/", env!("CARGO_PKG_VERSION"));
 
-/// Calls web services. How long that may take is the caller's to say.
+/// An HTTP client. Timeouts are the caller's responsibility.
 #[derive(Clone)]
 pub struct HttpClient {
     pub(crate) reach: Reach,
     pub(crate) trust: Trust,
 }
 
-/// The body of an answer, as it comes. Dropping it closes the connection.
+/// A streaming response body. Dropping it closes the connection.
 pub struct HttpBody {
     body: Incoming,
-    /// Who answered.
+    /// The IP address of the server that sent the response.
     pub(crate) server: IpAddr,
     _connection: JoinSet<hyper::Result<()>>,
 }
 
 impl HttpClient {
-    /// A client that calls nobody outside of `reach`.
+    /// Creates a client that only connects to addresses that `reach` allows.
     pub fn new(reach: Reach) -> HttpClient {
         HttpClient { reach, trust: Trust::default() }
     }
 
-    /// Sends a request to its absolute URL. `tls_ca` is a PEM file with authorities to trust beside the system's.
+    /// Sends a request to its absolute URL. `tls_ca` is a PEM file with CA certificates to trust in addition to the
+    /// system's.
     ///
     /// # Errors
-    /// No answer has begun; why, naming the host and nothing else of the URL.
+    /// Fails if no response headers were received. The message names the host, but no other part of the URL.
     pub async fn send(&self, request: Request<Bytes>, tls_ca: Option<&str>) -> Result<Response<HttpBody>, String> {
         let files = Files { ca: tls_ca.map(str::to_owned), ..Files::default() };
         self.send_with(request, files, None).await.map_err(|reason| reason.detail)
     }
 
-    /// The same with a certificate of one's own, with timeouts, and with a source's reasons.
+    /// Like `send`, but supports a client certificate and timeouts, and returns errors as source reasons.
     pub(crate) async fn send_with(
         &self,
         mut request: Request<Bytes>,
@@ -108,25 +112,26 @@ impl HttpClient {
     }
 }
 
-/// How long the steps of a request may take.
+/// Timeouts for the steps of a request.
 #[derive(Clone, Copy)]
 pub(crate) struct Timeouts {
-    /// To connect, and again for the TLS handshake.
+    /// Timeout for connecting. It applies again to the TLS handshake.
     pub(crate) connect: Duration,
-    /// From then until the response headers have arrived.
+    /// Maximum time from the end of the handshake until the response headers have arrived.
     pub(crate) response: Duration,
 }
 
-/// Where a request goes.
+/// The server that a request is sent to.
 pub(crate) struct Destination {
-    /// `host:port`.
+    /// The server's address as `host:port`.
     pub(crate) address: String,
     pub(crate) is_encrypted: bool,
 }
 
-/// Takes the server out of a request's absolute URL, and leaves the request as it is sent.
+/// Extracts the destination from a request's absolute URL, and rewrites the request into the form that is sent: a path
+/// and a `Host` header.
 pub(crate) fn addressed(request: &mut Request<Bytes>) -> Result<Destination, Reason> {
-    let unusable = || Reason::new(Code::SourceFailed, "the URL must start with http:// or https://, and name a host");
+    let unusable = || Reason::new(Code::SourceFailed, "the URL must start with http:// or https:// and include a host");
     let uri = request.uri().clone();
     let (host, is_encrypted) = match (uri.host(), uri.scheme_str()) {
         (Some(host), Some(scheme @ ("http" | "https"))) => (host, scheme == "https"),
@@ -142,33 +147,33 @@ pub(crate) fn addressed(request: &mut Request<Bytes>) -> Result<Destination, Rea
     Ok(Destination { address, is_encrypted })
 }
 
-/// Of a name that comes twice the last value counts.
+/// Builds a header map from name-value pairs. If a name occurs more than once, the last value wins.
 pub(crate) fn header_map(all: impl Iterator<Item = (impl AsRef<str>, impl AsRef<str>)>) -> Result<HeaderMap, Reason> {
     let mut headers = HeaderMap::new();
     for (name, value) in all {
         let (name, value) = (name.as_ref(), HeaderValue::from_bytes(value.as_ref().as_bytes()));
-        let unfit = || Reason::new(Code::SourceFailed, format!("the header {name} would hold a control character"));
+        let unfit = || Reason::new(Code::SourceFailed, format!("the header {name} would contain a control character"));
         headers.insert(HeaderName::try_from(name).map_err(|_| unfit())?, value.map_err(|_| unfit())?);
     }
     Ok(headers)
 }
 
-/// The encoding that a `Content-Type` names, unless that is UTF-8 or unknown.
+/// Returns the character encoding declared in a `Content-Type`, or `None` if it is UTF-8 or unknown.
 pub fn charset(content_type: &str) -> Option<&'static Encoding> {
     let mut parameters = content_type.split(';').skip(1).filter_map(|parameter| parameter.split_once('='));
     let (_, label) = parameters.find(|(name, _)| name.trim().eq_ignore_ascii_case("charset"))?;
     Encoding::for_label_no_replacement(label.trim().trim_matches('"').as_bytes()).filter(|it| *it != UTF_8)
 }
 
-/// The content coding of a body, if it has one. Tenure unpacks none.
+/// Returns the `Content-Encoding` of a body, if it has one. Tenure does not decompress bodies.
 pub(crate) fn content_coding(headers: &HeaderMap) -> Option<String> {
     let values = headers.get_all(CONTENT_ENCODING).into_iter().filter_map(|value| value.to_str().ok());
     let mut codings = values.flat_map(|value| value.split(',')).map(|coding| coding.trim().to_ascii_lowercase());
-    // Some servers say that there is none, or name their character set here.
+    // Some servers use this header to say that there is no encoding, or put their character set in it.
     codings.find(|coding| !["", "identity", "none", "utf-8", "utf8"].contains(&coding.as_str()))
 }
 
-/// The authorization of `user:password@` in a URL.
+/// Returns the `Authorization` header value for the `user:password@` part of a URL, if it has one.
 pub(crate) fn basic(uri: &Uri) -> Option<String> {
     let (user, _) = uri.authority()?.as_str().rsplit_once('@')?;
     let pair: Vec<u8> = percent_decode_str(user).chain((!user.contains(':')).then_some(b':')).collect();
@@ -187,22 +192,22 @@ where
 }
 
 impl HttpBody {
-    /// The next bytes; none at the end.
+    /// Returns the next chunk of the body, or `None` at its end.
     ///
     /// # Errors
-    /// The connection ended before the body did.
+    /// Fails if the connection closed before the body was complete.
     pub async fn next(&mut self) -> Result<Option<Bytes>, String> {
         poll_fn(|cx| self.poll_next(cx)).await
     }
 
     pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, String>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx)).transpose();
-        let frame = frame.map_err(|error| format!("the answer broke off: {error}"))?;
-        // Trailers are no bytes.
+        let frame = frame.map_err(|error| format!("the response was cut off: {error}"))?;
+        // A trailers frame carries no body data, so it becomes an empty chunk.
         Poll::Ready(Ok(frame.map(|frame| frame.into_data().unwrap_or_default())))
     }
 
-    /// What has come within that time, until it is so much.
+    /// Reads the start of the body, until at least `max_bytes` have arrived, the body ends or `read_timeout` expires.
     pub(crate) async fn beginning(&mut self, most: usize, within: Duration) -> Vec<u8> {
         let (mut said, until) = (Vec::new(), Instant::now() + within);
         while said.len() < most

@@ -1,5 +1,7 @@
-//! The keys that seal a cluster's secrets: AES-256-GCM, with a nonce that is an HMAC of the secret under a key of its
-//! own. So an unchanged secret is an unchanged record. The store shows which secrets are equal, and how long they are.
+//! The keys that seal (encrypt) a cluster's secrets.
+//!
+//! Secrets are encrypted with AES-256-GCM. The nonce is an HMAC of the secret under a separate key, so an unchanged
+//! secret produces an unchanged record. As a result, the store reveals which secrets are equal, and how long they are.
 
 use std::sync::Arc;
 
@@ -15,16 +17,16 @@ use tenure_core::flow::{
     spec::{HasSecrets, Sealed, Secret},
 };
 
-/// A key of 256 bits.
+/// A 256-bit key.
 pub type KeyBytes = [u8; 32];
 
-/// Where a node gets the cluster's keys.
+/// Provides a node with the cluster's keys.
 pub trait KeySource: Send + Sync {
-    /// A keyring that has the key of that name, if the cluster has one.
+    /// Returns a keyring that contains the named key, if the cluster has that key.
     fn having<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<Arc<Keyring>, String>>;
 }
 
-/// The key of the nonces, and every key that has sealed something; the last one seals now.
+/// The key for deriving nonces, and every key that has been used to seal secrets. The last key seals new secrets.
 #[derive(Clone)]
 pub struct Keyring {
     nonces: KeyBytes,
@@ -32,41 +34,41 @@ pub struct Keyring {
 }
 
 impl Keyring {
-    /// With new, random keys.
+    /// Creates a keyring with new random keys.
     pub fn random() -> Keyring {
         Keyring { nonces: random(), keys: Vec::new() }.with_new_key()
     }
 
-    /// The same, with a further key that seals from now on.
+    /// Adds a new random key, which seals all secrets from now on.
     #[must_use]
     pub fn with_new_key(mut self) -> Keyring {
         self.keys.push(named(random()));
         self
     }
 
-    /// The name of the key that seals.
+    /// Returns the name of the key that seals new secrets.
     pub fn current(&self) -> &str {
         &self.sealing().0
     }
 
-    /// True if it has a key of that name.
+    /// Returns true if the keyring contains the named key.
     pub fn has(&self, key: &str) -> bool {
         self.keys.iter().any(|(name, _)| name == key)
     }
 
-    /// Seals every secret that the document holds in clear.
+    /// Seals every plaintext secret in the document.
     pub fn seal(&self, document: &mut impl HasSecrets) {
         let (name, key) = self.sealing();
         document.change_secrets(&mut |secret| {
             if let Secret::Value(text) = secret {
                 let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.nonces), text.as_bytes());
-                let nonce = *tag.as_ref().first_chunk().expect("a digest is longer than a nonce");
+                let nonce = *tag.as_ref().first_chunk().expect("a SHA-256 digest is longer than a nonce");
                 *secret = Secret::Sealed(Sealed(format!("{name}.{}", encrypt(key, nonce, text.as_bytes()))));
             }
         });
     }
 
-    /// Opens every sealed secret of the document that one of these keys has sealed.
+    /// Decrypts every secret in the document that was sealed with one of these keys.
     pub fn open(&self, document: &mut impl HasSecrets) {
         let opened = |Sealed(sealed): &Sealed| {
             let (name, rest) = sealed.split_once('.')?;
@@ -82,13 +84,13 @@ impl Keyring {
         });
     }
 
-    /// The whole keyring as a text that only this key opens.
+    /// Serialises the keyring and encrypts it with the key `under`.
     pub fn wrapped(&self, under: &KeyBytes) -> String {
         let keys = [&self.nonces].into_iter().chain(self.keys.iter().map(|(_, key)| key));
         encrypt(under, random(), &keys.flatten().copied().collect::<Vec<u8>>())
     }
 
-    /// None if it was wrapped under another key.
+    /// Decrypts the output of [`Keyring::wrapped`]. Returns `None` if it was encrypted with another key.
     pub fn unwrapped(text: &str, under: &KeyBytes) -> Option<Keyring> {
         match decrypt(under, text)?.as_chunks() {
             ([nonces, keys @ ..], []) if !keys.is_empty() => {
@@ -98,12 +100,12 @@ impl Keyring {
         }
     }
 
-    /// A signature of these bytes that only a holder of the current key can make.
+    /// Signs `bytes` with an HMAC that can only be computed with the current key.
     pub fn sign(&self, bytes: &[u8]) -> String {
         BASE64.encode(hmac::sign(&self.signing_key(), bytes))
     }
 
-    /// True if [`Keyring::sign`] made that signature of these bytes.
+    /// Returns true if `signature` is the result of [`Keyring::sign`] for `bytes`.
     pub fn has_signed(&self, bytes: &[u8], signature: &str) -> bool {
         BASE64.decode(signature).is_ok_and(|tag| hmac::verify(&self.signing_key(), bytes, &tag).is_ok())
     }
@@ -114,16 +116,16 @@ impl Keyring {
     }
 
     fn sealing(&self) -> &(String, KeyBytes) {
-        self.keys.last().expect("a keyring is made with a key")
+        self.keys.last().expect("a keyring always has at least one key")
     }
 }
 
-/// The document with all its secrets opened.
+/// Returns the document with all its sealed secrets decrypted.
 ///
 /// # Errors
-/// [`Code::SecretMissing`]: the keys cannot be had on this node, or do not fit.
+/// Returns [`Code::SecretMissing`] if this node cannot get the keys, or if no key decrypts a secret.
 pub async fn opened<D: HasSecrets>(mut document: D, keys: &dyn KeySource) -> Result<D, Reason> {
-    let closed = |why: &str| Reason::new(Code::SecretMissing, format!("a sealed secret cannot be opened: {why}"));
+    let closed = |why: &str| Reason::new(Code::SecretMissing, format!("cannot decrypt a sealed secret: {why}"));
     let mut needed = Vec::new();
     document.change_secrets(&mut |secret| {
         if let Secret::Sealed(sealed) = secret {
@@ -135,27 +137,28 @@ pub async fn opened<D: HasSecrets>(mut document: D, keys: &dyn KeySource) -> Res
         keys.having(&key).await.map_err(|why| closed(&why))?.open(&mut document);
     }
     if document.has_secret(Secret::is_sealed) {
-        return Err(closed("no key of this cluster fits; apply the document again"));
+        return Err(closed("it was not sealed with any key of this cluster; apply the document again"));
     }
     Ok(document)
 }
 
 fn random<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
-    getrandom::fill(&mut bytes).expect("the operating system gives random bits");
+    getrandom::fill(&mut bytes).expect("the operating system provides random bytes");
     bytes
 }
 
-/// A key is named by its digest, so that a store that went back in time gives no name twice.
+/// Pairs a key with its name. The name is derived from the key's digest, so that names are not reused even if the store
+/// is rolled back.
 fn named(key: KeyBytes) -> (String, KeyBytes) {
     (BASE64.encode(&digest::digest(&digest::SHA256, &key).as_ref()[..6]), key)
 }
 
 fn cipher(key: &KeyBytes) -> LessSafeKey {
-    LessSafeKey::new(UnboundKey::new(&AES_256_GCM, key).expect("the key has the cipher's length"))
+    LessSafeKey::new(UnboundKey::new(&AES_256_GCM, key).expect("the key has the length that AES-256 requires"))
 }
 
-/// `NONCE.CIPHERTEXT`.
+/// Encrypts `clear` and returns `NONCE.CIPHERTEXT`, with both parts in base64.
 fn encrypt(key: &KeyBytes, nonce: [u8; NONCE_LEN], clear: &[u8]) -> String {
     let mut bytes = clear.to_vec();
     let sealed = cipher(key).seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::empty(), &mut bytes);
@@ -201,14 +204,15 @@ mod tests {
         new.open(&mut before);
         assert_eq!(before, flow(json!({ "value": "MARKER" })));
         old.open(&mut after);
-        assert!(after.has_secret(Secret::is_sealed), "the former keys do not open it");
+        assert!(after.has_secret(Secret::is_sealed), "the old keyring cannot decrypt a secret sealed with the new key");
     }
 
-    /// Made by another implementation of the format, so it also pins what is stored.
+    /// The test data was produced by an independent implementation of the format, so this test also pins the stored
+    /// format.
     #[test]
     fn what_is_stored_opens_with_its_key_and_no_other() {
         let wrapped = "CQkJCQkJCQkJCQkJ.BQls2o98TWiLD2lSprS3X5W_e4Gj_Vovi0tvKzTLx9s5mhJplSxFG\
-                       m6gpEjt0r88_h6BvRmDg4F9rjlb3gS3yVjDrJlFZPWo1RRmTqlGIS4";
+            m6gpEjt0r88_h6BvRmDg4F9rjlb3gS3yVjDrJlFZPWo1RRmTqlGIS4";
         assert!(Keyring::unwrapped(wrapped, &[4; 32]).is_none());
         let keyring = Keyring::unwrapped(wrapped, &[3; 32]).unwrap();
         let again = Keyring::unwrapped(&keyring.wrapped(&[4; 32]), &[4; 32]).unwrap();

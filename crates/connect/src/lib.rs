@@ -1,15 +1,17 @@
-//! Sources, codecs, sinks, and the pipeline between them. Knows `core`; knows nothing of the
-//! coordination store or the cluster: a connector cannot write cluster state.
+//! Sources, codecs, sinks, and the pipeline that connects them.
+//!
+//! This crate depends on `core`, but not on the coordination store or the cluster, so a connector cannot write cluster
+//! state.
 //!
 //! ```text
 //!   Source --bytes--> Codec --records--> Projection --rows--> Window --batch--> FlowSink
 //!                                                              ^                  |
-//!                                                              '---- settled -----'
+//!                                                              '--- committed ----'
 //! ```
 //!
-//! [`pipeline`] is one ordinary async function per flow, free of any runtime: it awaits only what
-//! it is handed. The sinks' group committer ([`sink::committer`]) is a pure machine; the shells
-//! beside it only speak SQL.
+//! [`pipeline`] runs each flow as one ordinary async function. It does not depend on a runtime, because it only awaits
+//! futures that are passed to it. The group committer for sinks ([`sink::committer`]) is a pure state machine, and the
+//! database drivers around it only execute SQL.
 
 pub mod access;
 mod attempts;

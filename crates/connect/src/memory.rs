@@ -1,4 +1,4 @@
-//! One limit for what all flows of a node hold of records that are not stored yet.
+//! A memory limit, shared by all flows of a node, for records that are not yet stored.
 
 use std::{
     collections::HashMap,
@@ -12,11 +12,11 @@ use tenure_core::id::FlowId;
 
 use crate::pipeline::CarryOvers;
 
-/// What a node's flows may hold together, in bytes of records. Their encoded form takes as much again. A
-/// flow's own window is far smaller; this counts when many of them wait for one database.
+/// Maximum bytes of records that all flows of a node may buffer together. The encoded copies of the records take as
+/// much again. Each flow's own window is far smaller, so this limit only matters when many flows wait for one database.
 pub const MEMORY_MAX: usize = 256 * 1024 * 1024;
 
-/// The node's records on their way. Clones share it.
+/// Tracks the memory used by a node's buffered records. Clones share the same budget.
 #[derive(Clone, Debug)]
 pub struct MemoryBudget {
     held: Arc<AtomicUsize>,
@@ -26,7 +26,7 @@ pub struct MemoryBudget {
 
 #[derive(Debug, Default)]
 struct BetweenAttempts {
-    /// How many records a flow may hold when it starts again, if its last batch failed.
+    /// For each flow whose last batch failed, the number of records that it may buffer when it restarts.
     narrowed: Mutex<HashMap<FlowId, usize>>,
     carry_overs: CarryOvers,
 }
@@ -38,28 +38,29 @@ impl Default for MemoryBudget {
 }
 
 impl MemoryBudget {
-    /// With that limit in bytes.
+    /// Creates a budget with the given limit in bytes.
     pub fn of(most: usize) -> MemoryBudget {
         MemoryBudget { held: Arc::default(), most, between_attempts: Arc::default() }
     }
 
-    /// What is held now, in bytes.
+    /// Returns the number of bytes currently in use.
     pub fn held(&self) -> usize {
         self.held.load(Ordering::Relaxed)
     }
 
-    /// True if nobody should take more in who has something already. A flow that has nothing may: so every flow
-    /// goes on, a little at a time.
+    /// Returns true if the budget is exhausted, in which case flows that already have buffered records must not read
+    /// more. A flow with an empty buffer may still read, so that every flow keeps making some progress.
     pub fn is_short(&self) -> bool {
         self.held() >= self.most
     }
 
-    /// The next attempt of that flow begins with batches of this size: the same one again might fail for ever.
+    /// Sets the initial batch size for the flow's next attempt. Retrying with the size that just failed might fail
+    /// forever.
     pub fn narrow(&self, flow: &FlowId, records: usize) {
         self.between_attempts.narrowed.lock().unwrap_or_else(PoisonError::into_inner).insert(flow.clone(), records);
     }
 
-    /// What it begins with; told once.
+    /// Returns the initial batch size set by [`MemoryBudget::narrow`], and clears it.
     pub fn window(&self, flow: &FlowId) -> Option<usize> {
         self.between_attempts.narrowed.lock().unwrap_or_else(PoisonError::into_inner).remove(flow)
     }
@@ -68,13 +69,13 @@ impl MemoryBudget {
         &self.between_attempts.carry_overs
     }
 
-    /// A flow's part, nothing at first.
+    /// Creates one flow's share of the budget, initially zero bytes.
     pub fn share(&self) -> Share {
         Share { memory: self.clone(), held: 0 }
     }
 }
 
-/// A flow's part of the node's memory; given back when it is dropped.
+/// One flow's share of the node's memory budget. It is released on drop.
 #[derive(Debug)]
 pub struct Share {
     memory: MemoryBudget,
@@ -82,15 +83,15 @@ pub struct Share {
 }
 
 impl Share {
-    /// The flow holds so much now.
+    /// Sets the number of bytes that the flow currently buffers.
     pub fn set(&mut self, bytes: usize) {
-        // Adding the difference modulo the word's size is exact, also when it is negative.
+        // With wrapping arithmetic, adding the difference is also correct when the difference is negative.
         self.memory.held.fetch_add(bytes.wrapping_sub(self.held), Ordering::Relaxed);
         self.held = bytes;
     }
 
-    /// True if some may be taken in that nobody needs yet: the flows of one sink that is down must leave enough for
-    /// the others.
+    /// Returns true if there is enough free memory to read ahead. The threshold is low so that the flows of an
+    /// unavailable sink leave enough memory for other flows.
     pub fn has_plenty(&self) -> bool {
         self.memory.held() < self.memory.most / 4
     }

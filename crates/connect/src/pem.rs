@@ -1,4 +1,4 @@
-//! Certificates and keys as people keep them, in PEM files.
+//! Loads certificates and private keys from PEM files.
 
 use std::fmt;
 
@@ -11,20 +11,24 @@ use rustls::{
 
 use crate::bounded;
 
-/// The longest PEM file. The bundle of all public authorities has about 250 KiB.
+/// Maximum size of a PEM file. The bundle of all public CAs is about 250 KiB.
 const MAX_FILE_BYTES: usize = 4 * 1024 * 1024;
 
-/// What the other side is shown that asks for a certificate: two files, each with what people call it.
+/// Loads the certificate and private key to present to a TLS peer. Each file is given as a pair of the setting's name,
+/// for error messages, and the path.
 ///
 /// # Errors
-/// They cannot be read, or do not belong together.
+/// Fails if a file cannot be read, or if the key does not match the certificate.
 pub fn own(
     (cert_name, certificate): (&str, &str),
     (key_name, key): (&str, &str),
     provider: &CryptoProvider,
 ) -> Result<SingleCertAndKey, String> {
     let unusable = |error: &dyn fmt::Display| {
-        format!("{key_name} {key}: {error}; if it is encrypted: openssl pkey -in {key} -out plain.key")
+        format!(
+            "{key_name} {key}: {error}; if the key is encrypted, decrypt it with: openssl pkey -in {key} -out \
+             plain.key"
+        )
     };
     let text =
         bounded::read_without_waiting(key, MAX_FILE_BYTES).map_err(|error| format!("{key_name} {key}: {error}"))?;
@@ -35,21 +39,22 @@ pub fn own(
         Err(rustls::Error::InconsistentKeys(InconsistentKeys::KeyMismatch)) => {
             Err(format!("{key_name} {key} is not the key of {cert_name} {certificate}"))
         }
-        // One of version 1 cannot be compared; the server does it.
+        // rustls cannot compare a key with a version 1 certificate, so that check is left to the server.
         _ => Ok(own.into()),
     }
 }
 
-/// The certificates in a file, at least one. `parameter` is what people call that file.
+/// Loads all certificates in a PEM file. `parameter` is the name of the setting that specifies the file, for error
+/// messages.
 ///
 /// # Errors
-/// It cannot be read, or there is none.
+/// Fails if the file cannot be read or contains no certificate.
 pub fn certificates(parameter: &str, file: &str) -> Result<Vec<CertificateDer<'static>>, String> {
     let text =
         bounded::read_without_waiting(file, MAX_FILE_BYTES).map_err(|error| format!("{parameter} {file}: {error}"))?;
     let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
     match read {
-        Ok(read) if read.is_empty() => Err(format!("{parameter} {file}: it holds no certificate")),
+        Ok(read) if read.is_empty() => Err(format!("{parameter} {file}: the file contains no certificate")),
         read => read.map_err(|error| format!("{parameter} {file}: {error}")),
     }
 }

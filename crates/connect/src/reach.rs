@@ -1,11 +1,12 @@
-//! Which addresses may be called. An address is judged after its name is resolved, and that very address is dialed.
+//! Restricts which IP addresses a client may connect to. An address is checked after DNS resolution, and the client
+//! then connects to exactly that address.
 
 use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-/// What is not on the public internet (the special-purpose registries of RFC 6890). Of IPv6 only `2000::/3` is public
-/// at all.
+/// Networks that are not on the public internet, from the special-purpose registries of RFC 6890. In IPv6, everything
+/// outside `2000::/3` is also non-public.
 const SPECIAL: [&str; 17] = [
     "0.0.0.0/8",
     "10.0.0.0/8",
@@ -26,28 +27,29 @@ const SPECIAL: [&str; 17] = [
     "3fff::/20",
 ];
 
-/// Whom a client may call.
+/// The addresses that a client may connect to.
 #[derive(Clone, Debug)]
 pub enum Reach {
-    /// Anybody: for addresses that an operator wrote.
+    /// Any address. This is used for URLs that an operator configured.
     Anywhere,
-    /// Public addresses by HTTPS, and these networks in any way: for addresses that came in a message.
+    /// Public addresses over HTTPS, and the listed networks with or without TLS. This is used for URLs received in a
+    /// message.
     PublicAnd(Vec<IpNet>),
 }
 
 impl Reach {
-    /// Of networks as a checked document has them.
+    /// Creates a [`Reach::PublicAnd`] from the networks listed in a validated document.
     pub fn public_and(networks: &[String]) -> Reach {
         Reach::PublicAnd(networks.iter().filter_map(|network| network.parse().ok()).collect())
     }
 
-    /// Where a server at that address may send its clients: a public one not into private networks.
+    /// Returns the addresses that `server` may redirect to. A public server may not redirect into a private network.
     pub fn redirected_by(server: IpAddr) -> Reach {
         let server = server.to_canonical();
         if is_public(server) { Reach::PublicAnd(vec![server.into()]) } else { Reach::Anywhere }
     }
 
-    /// Whether that address may be called, with TLS or without.
+    /// Returns whether the client may connect to `address`. `is_encrypted` is true if the connection uses TLS.
     pub fn allows(&self, address: IpAddr, is_encrypted: bool) -> bool {
         let address = address.to_canonical();
         match self {
@@ -60,7 +62,9 @@ impl Reach {
 }
 
 fn is_public(address: IpAddr) -> bool {
-    let is_in = |network: &str| network.parse::<IpNet>().expect("these are networks").contains(&address);
+    let is_in = |network: &str| {
+        network.parse::<IpNet>().expect("the built-in networks are valid CIDR blocks").contains(&address)
+    };
     (address.is_ipv4() || is_in("2000::/3")) && !SPECIAL.into_iter().any(is_in)
 }
 

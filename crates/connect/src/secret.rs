@@ -1,4 +1,4 @@
-//! Secrets are references; here they become values, on the node that needs them.
+//! Resolves secrets. Documents only hold references to secrets, and the node that needs a value reads it here.
 
 use std::{
     fs,
@@ -11,21 +11,23 @@ use tenure_core::flow::{Reason, reason::Code, spec::Secret};
 
 use crate::{bounded, encoding};
 
-/// The longest file of a secret. Tokens and connection strings have a few kilobytes at most.
+/// Maximum size of a secret file. API tokens and connection strings are a few kilobytes at most.
 pub const MAX_FILE_BYTES: usize = 64 * 1024;
-/// The variable that holds the cluster's secret.
+/// The environment variable that holds the cluster's secret.
 pub const CLUSTER_VARIABLE: &str = "TENURE_SECRET";
 
-/// The cluster's secret, which no flow or catalog may read. There is one for the process, as there is one environment.
+/// The cluster's secret, which no flow or catalog may read. It is a global because the environment is also shared by
+/// the whole process.
 static CLUSTER: RwLock<ClusterSecret> = RwLock::new(ClusterSecret { values: Vec::new(), file: None });
 
 struct ClusterSecret {
-    /// Every value that it has had, because a former one may still be valid on other nodes.
+    /// Every value that the secret has had, because an old value may still be valid on other nodes.
     values: Vec<Vec<u8>>,
     file: Option<PathBuf>,
 }
 
-/// Where the store's password comes from. Its value is not protected, because a sink's URL may contain the same one.
+/// The variable or file that the store's password comes from. The value itself is not protected, because a sink's URL
+/// may contain the same password.
 static STORE: RwLock<StorePassword> = RwLock::new(StorePassword { variable: None, file: None });
 
 struct StorePassword {
@@ -34,17 +36,17 @@ struct StorePassword {
     file: Option<PathBuf>,
 }
 
-/// From now on this variable, which holds the store's password, cannot be read, not even through `/proc`.
+/// Stops flows and catalogs from reading the variable that holds the store's password, including through `/proc`.
 pub(crate) fn protect_store_variable(name: &'static str, value: &str) {
     STORE.write().unwrap_or_else(PoisonError::into_inner).variable = Some((name, format!("{name}={value}\0")));
 }
 
-/// From now on this file, which holds the store's password, cannot be read under any name.
+/// Stops flows and catalogs from reading the file that holds the store's password, by any path.
 pub(crate) fn protect_store_file(path: &Path) {
     STORE.write().unwrap_or_else(PoisonError::into_inner).file = Some(path.to_owned());
 }
 
-/// From now on, no variable or file that contains this value can be read. That also covers copies, links and
+/// Stops flows and catalogs from reading any variable or file that contains `value`. This also covers copies, links and
 /// `/proc/self/environ`.
 pub fn protect(value: &[u8]) {
     let values = &mut CLUSTER.write().unwrap_or_else(PoisonError::into_inner).values;
@@ -53,12 +55,12 @@ pub fn protect(value: &[u8]) {
     }
 }
 
-/// From now on this file cannot be read, even just after a new value was written to it.
+/// Stops flows and catalogs from reading the cluster's secret file, even just after a new value has been written to it.
 pub fn protect_file(path: &Path) {
     CLUSTER.write().unwrap_or_else(PoisonError::into_inner).file = Some(path.to_owned());
 }
 
-/// Refuses what was read if it holds the cluster's secret or the store's password.
+/// Fails if `file` or its `content` holds the cluster's secret or the store's password.
 pub(crate) fn check_not_protected(file: Option<&str>, content: &[u8]) -> Result<(), String> {
     let cluster = CLUSTER.read().unwrap_or_else(PoisonError::into_inner);
     let identity = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
@@ -85,7 +87,7 @@ fn read_variable(name: &str) -> Result<String, String> {
     if STORE.read().unwrap_or_else(PoisonError::into_inner).variable.as_ref().is_some_and(|(own, _)| *own == name) {
         return Err(STORE_PROTECTED.to_owned());
     }
-    let value = std::env::var(name).map_err(|_| "is not set on this node (or is not text)")?;
+    let value = std::env::var(name).map_err(|_| "is not set on this node (or is not valid UTF-8)")?;
     check_not_protected(None, value.as_bytes()).map(|()| value)
 }
 
@@ -96,17 +98,19 @@ fn read_file(path: &str) -> Result<String, String> {
     check_not_protected(Some(path), text.as_bytes()).map(|()| text.into_owned())
 }
 
-/// The secret's value, without a byte order mark and surrounding white space.
+/// Returns the secret's value, without any byte order mark or surrounding white space.
 ///
 /// # Errors
-/// [`Code::SecretMissing`], naming the variable or the file and never a value.
+/// Returns [`Code::SecretMissing`]. The message names the variable or file, but never includes a value.
 pub fn resolve(secret: &Secret) -> Result<String, Reason> {
     let missing = |detail: String| Reason::new(Code::SecretMissing, detail);
     let (place, value) = match secret {
         Secret::Env(name) => (format!("the environment variable {name}"), read_variable(name)),
         Secret::File(path) => (format!("the file {path}"), read_file(path)),
         Secret::Value(value) => return Ok(value.trim().to_owned()),
-        Secret::Sealed(_) => return Err(missing("a sealed secret is opened by nodes of its cluster only".to_owned())),
+        Secret::Sealed(_) => {
+            return Err(missing("a sealed secret can only be decrypted by the nodes of its cluster".to_owned()));
+        }
     };
     let value = value.map_err(|why| missing(format!("{place} {why}")))?;
     let value = value.trim_start_matches('\u{feff}').trim();
@@ -116,15 +120,15 @@ pub fn resolve(secret: &Secret) -> Result<String, Reason> {
     Ok(value.to_owned())
 }
 
-/// As [`resolve`], but a file is read on a thread that may block.
+/// Like [`resolve`], but reads files on the blocking thread pool.
 pub(crate) async fn resolve_elsewhere(secret: &Secret) -> Result<String, Reason> {
     let Secret::File(_) = secret else { return resolve(secret) };
     let secret = secret.clone();
     let read = tokio::task::spawn_blocking(move || resolve(&secret)).await;
-    read.unwrap_or_else(|error| Err(Reason::new(Code::SecretMissing, format!("a secret could not be read: {error}"))))
+    read.unwrap_or_else(|error| Err(Reason::new(Code::SecretMissing, format!("cannot read a secret: {error}"))))
 }
 
-/// True if somebody shows that secret. Digests are compared, so the time that it takes tells nothing.
+/// Returns true if `shown` equals `secret`. It compares digests, so the timing reveals nothing about the secret.
 pub fn is_same(shown: &str, secret: &str) -> bool {
     let [shown, secret] = [shown, secret].map(|text| ring::digest::digest(&ring::digest::SHA256, text.as_bytes()));
     shown.as_ref() == secret.as_ref()

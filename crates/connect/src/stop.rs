@@ -1,4 +1,4 @@
-//! How a running pipeline is told to end.
+//! The signal that stops a running pipeline.
 
 use std::{
     sync::{
@@ -10,34 +10,36 @@ use std::{
 
 use futures_util::task::AtomicWaker;
 
-/// How a pipeline is to end. Greater is more urgent.
+/// How a pipeline should stop. A greater value is more urgent.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Stop {
-    /// Read nothing more, settle what was read, then end.
+    /// Stop reading, commit the records already read, then exit.
     Flush,
-    /// Read and write nothing more. A write under way is abandoned if the flow is strict or its
-    /// session's validity has ended; else its answer is awaited, because the sink's fence decides.
+    /// Stop reading and writing. A write in progress is abandoned if the flow is strict or its session is no longer
+    /// valid. Otherwise the pipeline waits for the result, because the sink's fence decides whether that write is
+    /// accepted.
     Drop,
 }
 
-/// Raised by the node, watched by one pipeline. It can only become more urgent. Clones share it.
+/// A stop request, raised by the node and watched by one pipeline. It can only become more urgent. Clones share the
+/// same signal.
 #[derive(Clone, Default)]
 pub struct StopSignal(Arc<Shared>);
 
 #[derive(Default)]
 struct Shared {
-    /// 0 is "run on"; see [`StopSignal::get`] for the others.
+    /// The stop level. 0 means keep running; see [`StopSignal::get`] for the other values.
     raised: AtomicU8,
     watcher: AtomicWaker,
 }
 
 impl StopSignal {
-    /// A signal that nobody has raised.
+    /// Creates a signal that has not been raised.
     pub fn new() -> StopSignal {
         StopSignal::default()
     }
 
-    /// Raises it. Asking for less than what was asked before changes nothing.
+    /// Requests a stop. This has no effect if an equally or more urgent stop was already requested.
     pub fn raise(&self, stop: Stop) {
         let level = match stop {
             Stop::Flush => 1,
@@ -48,7 +50,7 @@ impl StopSignal {
         }
     }
 
-    /// What was asked for so far; none means run on.
+    /// Returns the most urgent stop requested so far, or `None` if the pipeline should keep running.
     pub fn get(&self) -> Option<Stop> {
         match self.0.raised.load(Ordering::Acquire) {
             0 => None,
@@ -57,10 +59,11 @@ impl StopSignal {
         }
     }
 
-    /// As [`StopSignal::get`], and wakes the task of `cx` when more is asked for. One task may
-    /// watch a signal: the last one that called this is woken.
+    /// Like [`StopSignal::get`], but also wakes the task of `cx` when a more urgent stop is requested. Only one task
+    /// can watch a signal: the last caller is the one that is woken.
     pub fn watch(&self, cx: &Context<'_>) -> Option<Stop> {
-        // Registered before it is read: a raise between the two is seen by one of them.
+        // Register the waker before reading the level, so that a concurrent `raise` is either read here or wakes the
+        // task.
         self.0.watcher.register(cx.waker());
         self.get()
     }

@@ -1,8 +1,8 @@
-//! Times and dates as people write them (ISO 8601), as PostgreSQL stores them.
+//! Parses ISO 8601 timestamps and dates into PostgreSQL's internal representation.
 
 use time::{Date, Month};
 
-/// Days from 1970-01-01 to PostgreSQL's first day, 2000-01-01.
+/// Days from 1970-01-01 to PostgreSQL's epoch, 2000-01-01.
 #[cfg(any(feature = "mongodb", test))]
 const EPOCH_DAYS: i64 = 10_957;
 /// The Julian day number of 2000-01-01.
@@ -11,8 +11,10 @@ const EPOCH_JULIAN_DAY: i32 = 2_451_545;
 const CYCLE_DAYS: i64 = 146_097;
 const DAY_MICROS: i64 = 86_400_000_000;
 
-/// Microseconds since 2000-01-01, or none if it is no time. With `zoned`, an offset counts (none
-/// means UTC); without, it is read and ignored, as the server does.
+/// Parses a timestamp into microseconds since 2000-01-01. Returns `None` if `text` is not a timestamp.
+///
+/// If `zoned` is true, the offset is applied, and a missing offset means UTC. Otherwise the offset is parsed and
+/// ignored, as PostgreSQL does.
 pub(crate) fn timestamp(text: &str, zoned: bool) -> Option<i64> {
     let Some((day, rest)) = text.split_at_checked(10) else { return endless(text, i64::MIN, i64::MAX) };
     let days = i64::from(date(day)?);
@@ -24,7 +26,8 @@ pub(crate) fn timestamp(text: &str, zoned: bool) -> Option<i64> {
     Some(days * DAY_MICROS + time - if zoned { offset } else { 0 })
 }
 
-/// Milliseconds since 1970, or none if it is no time or an endless one. Without an offset it is UTC.
+/// Parses a timestamp into milliseconds since 1970. A missing offset means UTC. Returns `None` if `text` is not a
+/// timestamp or is infinite.
 #[cfg(feature = "mongodb")]
 pub(crate) fn unix_millis(text: &str) -> Option<i64> {
     let day_first = || match crate::dates::read(text, None)? {
@@ -35,13 +38,14 @@ pub(crate) fn unix_millis(text: &str) -> Option<i64> {
     Some((micros + EPOCH_DAYS * DAY_MICROS).div_euclid(1000))
 }
 
-/// The words for before and after all time.
+/// Parses `-infinity` as `before` and `infinity` as `after`.
 fn endless<T>(text: &str, before: T, after: T) -> Option<T> {
     let is = |word: &str| text.eq_ignore_ascii_case(word);
     if is("infinity") { Some(after) } else { is("-infinity").then_some(before) }
 }
 
-/// The same moment as every server reads it, without a zone: `2026-01-31 12:00:00.5`.
+/// Formats a timestamp, without a time zone, in a form that every PostgreSQL server reads the same way: `2026-01-31
+/// 12:00:00.500000`.
 pub(crate) fn written(micros: i64) -> String {
     match micros {
         i64::MAX => return "infinity".to_owned(),
@@ -61,8 +65,8 @@ pub(crate) fn written(micros: i64) -> String {
     format!("{year:04}-{month:02}-{day:02} {h:02}:{m:02}:{s:02}{fraction}")
 }
 
-/// True if the server may read it: there are many ways to write a time. What is a date here, and no day of the
-/// calendar, is none there; and neither is a number of seconds.
+/// Returns true if PostgreSQL might parse `text` as a timestamp, since it accepts many more formats than this module.
+/// Returns false for an ISO date that does not exist in the calendar, and for a plain number of seconds.
 pub(crate) fn may_be_one(text: &str) -> bool {
     let is_iso = |day: &&str| matches!(day.as_bytes(), [_, _, _, _, b'-', _, _, b'-', ..]);
     let is_a_day = text.get(..10).filter(is_iso).is_none_or(|day| date(day).is_some());
@@ -70,7 +74,7 @@ pub(crate) fn may_be_one(text: &str) -> bool {
     text.contains(|c: char| c.is_ascii_digit()) && is_a_day && !is_number
 }
 
-/// Days since 2000-01-01. A time behind the day is read and ignored, as the server does.
+/// Parses a date into days since 2000-01-01. A time after the date is parsed and ignored, as PostgreSQL does.
 pub(crate) fn date(text: &str) -> Option<i32> {
     if text.len() > 10 {
         let (day, rest) = text.split_at_checked(10)?;
@@ -91,7 +95,8 @@ fn digits(text: &str) -> Option<i64> {
     if text.is_empty() { None } else { text.bytes().try_fold(0, add) }
 }
 
-/// `hh:mm[:ss[.f]]` and `Z`, `+hh`, `+hhmm` or `+hh:mm`; both in microseconds.
+/// Parses `hh:mm[:ss[.f]]`, optionally followed by `Z`, `+hh`, `+hhmm` or `+hh:mm`. Returns the time of day and the
+/// offset, both in microseconds.
 fn time_and_offset(text: &str) -> Option<(i64, i64)> {
     let end = text.bytes().position(|b| matches!(b, b'Z' | b'z' | b'+' | b'-' | b' ')).unwrap_or(text.len());
     let (time, offset) = text.split_at(end);
@@ -111,7 +116,7 @@ fn time_of_day(text: &str) -> Option<i64> {
             (two(seconds)?, fraction_micros(fraction)?)
         }
     };
-    // 24:00 is the end of a day; :60 is a leap second, which counts into the next minute.
+    // 24:00 is the end of the day. A seconds value of 60 is a leap second, which rolls over into the next minute.
     let valid = minutes < 60 && seconds <= 60 && (hours < 24 || (hours == 24 && minutes + seconds + micros == 0));
     valid.then_some(((hours * 60 + minutes) * 60 + seconds) * 1_000_000 + micros)
 }
@@ -120,7 +125,7 @@ fn two(text: &str) -> Option<i64> {
     if text.len() == 2 { digits(text) } else { None }
 }
 
-/// Rounded as the server rounds: by way of a float, halves to the even one.
+/// Converts fractional seconds to microseconds. It rounds like PostgreSQL: through a float, with ties to even.
 fn fraction_micros(text: &str) -> Option<i64> {
     digits(text)?;
     if text.len() > 6 {
@@ -223,7 +228,7 @@ mod tests {
             prop_assert_eq!(timestamp(&at(seconds), false).unwrap() - micros, offset * 3_600_000_000);
             prop_assert_eq!(timestamp(&written(micros), true), Some(micros));
             let next = format!("{year:04}-{month:02}-{:02}", day + 1);
-            // The 29th of February is there in leap years only.
+            // 29 February only exists in leap years.
             if let Some(next) = date(&next) {
                 prop_assert_eq!(next, date(&at(0)[..10]).unwrap() + 1);
             }

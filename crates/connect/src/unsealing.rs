@@ -1,4 +1,5 @@
-//! Sealed secrets are opened at the last moment: when a source or a sink is. No pipeline and no report has them.
+//! Decrypts sealed secrets as late as possible, when a source or sink is opened. Pipelines and status reports never
+//! hold the plaintext.
 
 use std::sync::Arc;
 
@@ -19,14 +20,14 @@ use crate::{
     source::{Opener, Source},
 };
 
-/// Sources or sinks that are given their flows with open secrets.
+/// Wraps a source or sink opener, and decrypts each flow's sealed secrets before passing the flow on.
 pub struct Unsealing<T> {
     inner: Arc<T>,
     keys: Arc<dyn KeySource>,
 }
 
 impl<T> Unsealing<T> {
-    /// Stands before `inner`.
+    /// Wraps `inner`, using `keys` to decrypt secrets.
     pub fn before(inner: T, keys: Arc<dyn KeySource>) -> Arc<Unsealing<T>> {
         Arc::new(Unsealing { inner: Arc::new(inner), keys })
     }
@@ -39,7 +40,8 @@ async fn opened(spec: Arc<Spec>, keys: &dyn KeySource) -> Result<Arc<Spec>, Reas
     Box::pin(keyring::opened(Spec::clone(&spec), keys)).await.map(Arc::new)
 }
 
-/// A flow can be fenced off, and so stopped, without the secrets of its source.
+/// Decrypts the flow's secrets only if its sink has a sealed one, so that a flow can be fenced off and stopped without
+/// the secrets of its source.
 async fn with_open_sink(spec: Arc<Spec>, keys: &dyn KeySource) -> Result<Arc<Spec>, Reason> {
     if spec.sink.has_secret(Secret::is_sealed) { opened(spec, keys).await } else { Ok(spec) }
 }

@@ -1,22 +1,22 @@
-//! What code cannot do by itself: know the time, wait, and have something done beside it.
+//! An abstraction over the clock, timers and task spawning.
 
 use std::{pin::pin, time::Duration};
 
 use futures_util::future::{BoxFuture, Either, select};
 use tenure_core::moment::Moment;
 
-/// Handed to whatever waits, so that a simulator can hand it another.
+/// Provides time and tasks. Code that waits takes a `World`, so that a simulator can substitute its own implementation.
 pub trait World: Send + Sync + 'static {
-    /// The node's boot-time clock.
+    /// Returns the current time on the node's boot-time clock.
     fn now(&self) -> Moment;
-    /// Ends after the span.
+    /// Returns a future that completes after `span`.
     fn sleep(&self, span: Duration) -> BoxFuture<'static, ()>;
-    /// Has the task done beside the caller's. Nobody waits for it.
+    /// Runs `task` in the background, detached from the caller.
     fn spawn(&self, task: BoxFuture<'static, ()>);
 }
 
 impl dyn World {
-    /// What the work came to, or none if it took longer than the span; then it is dropped.
+    /// Returns the result of `work`, or drops `work` and returns `None` if it takes longer than `span`.
     pub async fn within<T>(&self, span: Duration, work: impl Future<Output = T>) -> Option<T> {
         match select(pin!(work), self.sleep(span)).await {
             Either::Left((done, _)) => Some(done),
