@@ -1,8 +1,8 @@
-//! A table as text: the first line names the columns, and an empty cell is missing.
+//! Parses CSV. The first line names the columns, and an empty cell is a missing value.
 //!
-//! The fields are split here and not by a library, because three things matter that libraries hide: whether a field
-//! was quoted, a quote after a space, and the line of a quote that is never closed. After such a quote a lenient reader
-//! takes the rest of the file for one value, and the flows of those rows would be removed.
+//! This module splits the fields itself, because libraries hide three things that matter here: whether a field was
+//! quoted, a quote after a space, and the line of a quote that is never closed. After an unclosed quote, a lenient
+//! parser reads the rest of the file as one value, and the flows of those rows would be removed.
 
 use std::{
     borrow::Cow,
@@ -20,7 +20,7 @@ pub(super) fn parse(text: &str) -> Result<RowList, String> {
         [b's', b'e', b'p', b'=', separator, b'\r' | b'\n', ..] => Records::new(&text[5..], char::from(*separator)),
         _ => Records::new(text, separator(text)?),
     };
-    let header = records.next().ok_or("it is empty; its first line has to name the columns")??;
+    let header = records.next().ok_or("the CSV is empty; its first line must name the columns")??;
     let mut first_use = HashMap::new();
     for (at, name) in header.fields.iter().enumerate().filter(|(_, name)| !name.text.is_empty()) {
         if let Some(first) = first_use.insert(folded(&name.text), at) {
@@ -33,7 +33,7 @@ pub(super) fn parse(text: &str) -> Result<RowList, String> {
         if record.fields.len() < needed || record.filled() > header.fields.len() {
             let (line, has, named) = (record.line, record.fields.len(), header.fields.len());
             let hint = if rows.rows().is_empty() && has > named { TITLE_HINT } else { "" };
-            return Err(format!("line {line} has {has} fields, and the first one names {named}{hint}"));
+            return Err(format!("line {line} has {has} fields, but the header has {named}{hint}"));
         }
         let cells = header.fields.iter().zip(&record.fields).filter(|(_, cell)| !cell.text.is_empty());
         rows.push(&cells.map(|(name, cell)| (&*name.text, cell.value())).collect::<BTreeMap<_, _>>())?;
@@ -41,9 +41,9 @@ pub(super) fn parse(text: &str) -> Result<RowList, String> {
     Ok(rows)
 }
 
-const TITLE_HINT: &str = "; if the first line is a title, remove it, so that the names of the columns come first";
+const TITLE_HINT: &str = "; if the first line is a title, remove it so that the column names come first";
 
-/// The one that makes most columns of the first line.
+/// Detects the separator, by choosing the one that splits the first line into the most columns.
 fn separator(text: &str) -> Result<char, String> {
     let record = |separator, nth| Records::new(text, separator).nth(nth).and_then(Result::ok);
     let count = |separator| match Records::new(text, separator).next() {
@@ -56,11 +56,11 @@ fn separator(text: &str) -> Result<char, String> {
     let [.., (fewer, other), (most, best)] = columns;
     if most > 1 && fewer == most {
         return Err(format!(
-            "both {best:?} and {other:?} may separate the columns; begin with a line such as sep={best}"
+            "the column separator could be {best:?} or {other:?}; add a first line such as sep={best}"
         ));
     }
     let wider = SEPARATORS.into_iter().filter_map(|it| record(it, 1)).find(|second| second.filled() > 1);
-    // `id,` may name one column before an unnamed one with notes.
+    // `id,` is not a title: it may be one named column followed by an unnamed column for notes.
     let is_title =
         |first: &Record<'_>| first.filled() == 1 && (first.fields.len() == 1 || first.fields[0].text.contains(' '));
     match (record(best, 0), wider) {
@@ -75,7 +75,7 @@ fn separator(text: &str) -> Result<char, String> {
 }
 
 struct Field<'t> {
-    /// Without quotes, and without white space around it.
+    /// The field's text, without quotes or surrounding white space.
     text: Cow<'t, str>,
     is_quoted: bool,
 }
@@ -89,19 +89,19 @@ impl Field<'_> {
 }
 
 struct Record<'t> {
-    /// Where it starts.
+    /// The line on which the record starts.
     line: usize,
     fields: Vec<Field<'t>>,
 }
 
 impl Record<'_> {
-    /// How many fields there are without the empty ones at the end.
+    /// Returns the number of fields, not counting trailing empty ones.
     fn filled(&self) -> usize {
         self.fields.len() - self.fields.iter().rev().take_while(|field| field.text.is_empty()).count()
     }
 }
 
-/// The records that are not empty. It ends after an error.
+/// An iterator over the non-empty records of a CSV text. It stops after the first error.
 struct Records<'t> {
     rest: &'t str,
     separator: char,
@@ -127,7 +127,7 @@ impl<'t> Records<'t> {
         Ok(record)
     }
 
-    /// Reads up to the next separator or line break. A quote within a field is an ordinary character.
+    /// Reads one field, up to the next separator or line break. A quote inside a field is an ordinary character.
     fn field(&mut self) -> Result<Field<'t>, String> {
         let separator = self.separator;
         let ends = |c: char| c == separator || c == '\r' || c == '\n';
@@ -135,7 +135,8 @@ impl<'t> Records<'t> {
         if let Some(opened) = self.rest.trim_start_matches(is_padding).strip_prefix('"') {
             let closed =
                 closing_quote(opened).map(|at| (&opened[..at], opened[at + 1..].trim_start_matches(is_padding)));
-            // No program writes a space before a quote, so a person has typed it, and did not mean it to span rows.
+            // Programs do not write a space before a quote. Such a quote was typed by hand, and is not meant to span
+            // several rows.
             let is_stray = |inner: &str| !self.rest.starts_with('"') && inner.contains(['\r', '\n']);
             match closed {
                 Some((inner, rest)) if rest.chars().next().is_none_or(ends) && !is_stray(inner) => {
@@ -143,10 +144,11 @@ impl<'t> Records<'t> {
                     self.rest = rest;
                     return Ok(Field { text: inner.trim().replace("\"\"", "\"").into(), is_quoted: true });
                 }
-                // Only its first word is in quotes, as in `"Best" Co`.
+                // Only the start of the field is quoted, as in `"Best" Co`, so read it as an unquoted field.
                 Some((inner, _)) if !inner.contains(ends) => (),
                 _ => {
-                    let fix = "a value that starts with one has to be in quotes, with that quote doubled";
+                    let fix =
+                        "if the value itself starts with a quote, enclose it in quotes and double the quotes inside it";
                     return Err(format!("line {}: a quote (\") is not closed; {fix}", self.line));
                 }
             }
@@ -174,7 +176,7 @@ impl<'t> Iterator for Records<'t> {
     }
 }
 
-/// The first quote that is not doubled.
+/// Returns the offset of the first quote that is not doubled.
 fn closing_quote(text: &str) -> Option<usize> {
     let mut from = 0;
     loop {
@@ -186,7 +188,7 @@ fn closing_quote(text: &str) -> Option<usize> {
     }
 }
 
-/// Counts LF, CR LF and CR.
+/// Counts the line breaks in `text`. LF, CR LF and CR each count as one.
 pub(super) fn line_breaks(text: &str) -> usize {
     text.matches(['\r', '\n']).count() - text.matches("\r\n").count()
 }

@@ -1,4 +1,4 @@
-//! Items of a table of DynamoDB: a consistent `Scan`, page by page.
+//! Reads catalog rows from a DynamoDB table with a consistent `Scan`, page by page.
 
 use std::time::Duration;
 
@@ -8,9 +8,10 @@ use tenure_core::catalog::DynamoDbRows;
 
 use super::RowList;
 
-/// How long a page of 1 MB may take.
+/// Timeout for fetching one page of up to 1 MB.
 const PAGE_WITHIN: Duration = Duration::from_secs(15);
-/// A page that is throttled is asked for again after these pauses: beginning anew would cost all pages before it.
+/// Delays in milliseconds before each retry of a throttled page. Failing instead would mean reading all earlier pages
+/// again.
 const PAUSES_MS: [u64; 4] = [100, 500, 2000, 5000];
 
 pub(super) async fn read(from: &DynamoDbRows, aws: &Provider) -> Result<RowList, String> {
@@ -21,7 +22,7 @@ pub(super) async fn read(from: &DynamoDbRows, aws: &Provider) -> Result<RowList,
     let mut rows = RowList::default();
     loop {
         let page = page(&client, &scan).await.map_err(|error| format!("table {}: {error}", from.table))?;
-        let items = page["Items"].as_array().ok_or("DynamoDB answered a scan without items")?;
+        let items = page["Items"].as_array().ok_or("DynamoDB's response to the scan has no `Items` field")?;
         items.iter().try_for_each(|item| rows.push(&members(item)))?;
         match &page["LastEvaluatedKey"] {
             Value::Null => return Ok(rows),
@@ -46,7 +47,7 @@ fn members(map: &Value) -> Value {
     map.as_object().into_iter().flatten().map(|(name, typed)| (name, plain(typed))).collect()
 }
 
-/// An attribute without its type. Numbers stay text: they have up to 38 digits.
+/// Converts a typed DynamoDB attribute to plain JSON. Numbers remain strings, because they can have up to 38 digits.
 fn plain(typed: &Value) -> Value {
     let Some((kind, value)) = typed.as_object().and_then(|typed| typed.iter().next()) else { return Value::Null };
     match kind.as_str() {

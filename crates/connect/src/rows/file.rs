@@ -1,4 +1,4 @@
-//! Rows of a file on this server.
+//! Reads catalog rows from a file on this server.
 
 use std::{
     fs::{self, File},
@@ -23,18 +23,20 @@ pub(super) async fn read(from: &FileRows) -> Result<RowList, String> {
     rows.await.map_err(|why| format!("{}: {why}", from.path))
 }
 
-/// The content, if nobody wrote it meanwhile.
+/// Reads the file, and fails if it was modified during the read.
 fn unchanged(path: &str) -> io::Result<Vec<u8>> {
-    // Opening a pipe would wait for ever.
+    // Opening a named pipe could block forever.
     if !fs::metadata(path)?.is_file() {
-        return Err(io::Error::other("it is not a file"));
+        return Err(io::Error::other("not a regular file"));
     }
     let file = File::open(path)?;
     let stamp = || file.metadata().and_then(|about| Ok((about.len(), about.modified()?)));
     let (before, mut bytes) = (stamp()?, Vec::new());
     (&file).take(BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
     if stamp()? != before {
-        return Err(io::Error::other("it changed while it was read; write another file, and rename that"));
+        return Err(io::Error::other(
+            "the file changed while it was being read; to update it, write a new file and rename it into place",
+        ));
     }
     Ok(bytes)
 }

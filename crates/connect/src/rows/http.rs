@@ -1,4 +1,4 @@
-//! Rows of a web service: one GET for each page.
+//! Reads catalog rows from a web service, with one GET request per page.
 
 use std::collections::BTreeSet;
 
@@ -21,15 +21,15 @@ use crate::{
     http::{HttpClient, charset, content_coding},
 };
 
-/// The longest list fits into so many pages of 50 rows.
+/// Maximum number of pages in one read. This is enough for the longest allowed list at 50 rows per page.
 const MAX_PAGES: usize = 2_000;
 
-/// One read of a list, across its pages.
+/// The state of one read of a list, across all its pages.
 struct PagedRead<'a> {
     from: &'a HttpRows,
     client: &'a HttpClient,
     bearer: Option<String>,
-    /// The length of all response bodies so far.
+    /// Total size in bytes of the response bodies so far.
     bytes: usize,
 }
 
@@ -40,7 +40,7 @@ pub(super) async fn read(from: &HttpRows, client: &HttpClient) -> Result<RowList
     };
     let mut read = PagedRead { from, client, bearer, bytes: 0 };
     let mut url = Url::parse(&from.url).map_err(|error| format!("`url`: {error}"))?;
-    // A query may hold a secret, so messages leave it out.
+    // The query string may contain a secret, so messages leave it out.
     let first = from.url.split('?').next().unwrap_or_default();
     let (mut all, mut earlier, mut visited) = (RowList::default(), PageSigns::default(), BTreeSet::new());
     for number in 1..=MAX_PAGES {
@@ -58,11 +58,11 @@ pub(super) async fn read(from: &HttpRows, client: &HttpClient) -> Result<RowList
         };
         visited.insert(url);
         if visited.contains(&next) {
-            return Err(placed(paging::refusal("its link to the next page leads to a page that was already read")));
+            return Err(placed(paging::refusal("the link to the next page points to a page that was already read")));
         }
         (url, earlier) = (next, signs);
     }
-    Err(format!("{first} has more than {MAX_PAGES} pages; ask for larger pages in `url`"))
+    Err(format!("{first} has more than {MAX_PAGES} pages; request larger pages in `url`"))
 }
 
 impl PagedRead<'_> {
@@ -73,29 +73,34 @@ impl PagedRead<'_> {
         if let Some(bearer) = &self.bearer {
             request = request.header(AUTHORIZATION, format!("Bearer {bearer}"));
         }
-        let request = request.body(Bytes::new()).map_err(|error| format!("{place}: `url` or `bearer`: {error}"))?;
+        let request =
+            request.body(Bytes::new()).map_err(|error| format!("{place}: invalid `url` or `bearer`: {error}"))?;
         let (head, mut body) = self.client.send(request, tls_ca.as_deref()).await?.into_parts();
         let texts = |name| head.headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
         if head.status != StatusCode::OK {
             let hint = match head.status {
                 StatusCode::PARTIAL_CONTENT => {
-                    "; that is only a part of the list, so let a command (`exec`) fetch all of it"
+                    "; that is only part of the list, so use a command (`exec`) to fetch all of it"
                 }
-                status if status.is_redirection() => "; redirects are not followed, so name the final URL",
+                status if status.is_redirection() => "; redirects are not followed, so set `url` to the final URL",
                 _ => "",
             };
-            return Err(format!("{place} answers {}{hint}", head.status));
+            return Err(format!("{place} returned {}{hint}", head.status));
         }
         if let Some(coding) = content_coding(&head.headers) {
             return Err(format!(
-                "{place} answers with {coding}, which is not unpacked; let a command (`exec`) fetch it"
+                "{place} returned a body compressed with {coding}, which is not supported; use a command \
+                 (`exec`) to fetch it"
             ));
         }
         let named = texts(CONTENT_TYPE).next().and_then(charset);
         let format = format.unwrap_or_else(|| text::format_of(texts(CONTENT_TYPE).next().unwrap_or_default()));
-        // Only JSON shows by itself that it is whole.
+        // Truncated JSON fails to parse, but in the other formats truncation can only be detected from the HTTP
+        // framing.
         if format != RowFormat::Json && texts(CONTENT_LENGTH).chain(texts(TRANSFER_ENCODING)).next().is_none() {
-            return Err(format!("{place} answers without Content-Length, so a list that broke off would look whole"));
+            return Err(format!(
+                "{place} returned a response without Content-Length, so a truncated list could not be detected"
+            ));
         }
         let mut bytes = Vec::new();
         while let Some(more) = body.next().await.map_err(|why| format!("{place}: {why}"))? {

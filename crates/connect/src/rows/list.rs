@@ -1,4 +1,5 @@
-//! Rows as JSON text: a fraction of the memory of parsed ones, and numbers stay as they were written.
+//! Holds a catalog's rows as JSON text. This takes a fraction of the memory of parsed values, and keeps numbers exactly
+//! as they were written.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -9,25 +10,25 @@ use serde::{
 use serde_json::value::{RawValue, to_raw_value};
 use tenure_core::catalog::RowFormat;
 
-/// A list has so many rows at most ...
+/// Maximum number of rows in a list.
 pub const ROWS_MAX: usize = 100_000;
-/// ... and so many bytes of JSON.
+/// Maximum size of a list, in bytes of JSON.
 pub const BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// A row has so many columns at most.
+/// Maximum number of columns in a row.
 pub const COLUMNS_MAX: usize = 100_000;
 
-/// The rows of one read.
+/// The rows returned by one read of a catalog's source.
 #[derive(Default)]
 pub struct RowList {
     rows: Vec<Box<RawValue>>,
     bytes: usize,
-    /// The format of the text that they were read from, if any.
+    /// The format of the text that the rows were parsed from, if they came from text.
     pub format: Option<RowFormat>,
 }
 
 impl RowList {
-    /// The rows, in their order.
+    /// Returns the rows in order.
     pub fn rows(&self) -> &[Box<RawValue>] {
         &self.rows
     }
@@ -35,7 +36,7 @@ impl RowList {
     /// Adds a row.
     ///
     /// # Errors
-    /// The list is too long now.
+    /// Fails if the list now exceeds its row or size limit.
     pub fn push(&mut self, row: &(impl Serialize + ?Sized)) -> Result<(), String> {
         let row = to_raw_value(row).map_err(|error| error.to_string())?;
         self.bytes += row.get().len();
@@ -74,12 +75,15 @@ pub(super) fn too_many_rows() -> String {
 
 pub(super) fn check_length(bytes: usize) -> Result<(), String> {
     if bytes > BYTES_MAX {
-        return Err(format!("the list is longer than {} MiB; leave out columns, or split it", BYTES_MAX >> 20));
+        return Err(format!(
+            "the list is larger than {} MiB; leave out columns, or split it into several catalogs",
+            BYTES_MAX >> 20
+        ));
     }
     Ok(())
 }
 
-/// What a JSON pointer (RFC 6901) finds in a value.
+/// Returns the part of `value` that a JSON pointer (RFC 6901) refers to.
 pub fn within<'v>(value: &'v RawValue, pointer: &str) -> Option<&'v RawValue> {
     pointer.split('/').skip(1).try_fold(value, |value, part| {
         if value.get().starts_with('[') {
@@ -89,7 +93,8 @@ pub fn within<'v>(value: &'v RawValue, pointer: &str) -> Option<&'v RawValue> {
     })
 }
 
-/// The first elements of a JSON array: all of them, or `limit` and one more. None if it is no array.
+/// Returns the elements of a JSON array, but at most `limit + 1` so that the caller can detect an excess. Returns
+/// `None` if `json` is not an array.
 pub fn elements(json: &str, limit: usize) -> Option<Vec<&RawValue>> {
     struct First(usize);
 
@@ -112,7 +117,8 @@ pub fn elements(json: &str, limit: usize) -> Option<Vec<&RawValue>> {
     serde_json::Deserializer::from_str(json).deserialize_seq(First(limit)).ok()
 }
 
-/// The members of a JSON object. None if it is no object, or has more than [`COLUMNS_MAX`].
+/// Returns the members of a JSON object. Returns `None` if `json` is not an object or has more than
+/// [`MAX_LIST_COLUMNS`] members.
 pub fn members(json: &RawValue) -> Option<BTreeMap<String, &RawValue>> {
     struct Members;
 

@@ -1,4 +1,5 @@
-//! Where a catalog's rows come from: one file a source. A source gives all of its rows or an error, never a part.
+//! Reads the rows of catalogs, with one module per kind of source. A source returns either all of its rows or an error,
+//! never a partial list.
 
 mod csv;
 mod dynamodb;
@@ -26,13 +27,14 @@ pub use self::{
 };
 use crate::{access::FlowAccess, http::HttpClient, reach::Reach, secret, source::exec::ExecList};
 
-/// Reads lists: the real ones, or a simulator's.
+/// Reads the rows of a catalog. It is implemented for the real sources and by the simulator.
 pub trait RowReader: Send + Sync {
-    /// The whole list, or why not. The source's secrets are open. Dropping the future ends the read.
+    /// Reads the complete list, or returns an error message. The secrets in `from` must already be decrypted. Dropping
+    /// the future cancels the read.
     fn read<'a>(&'a self, from: &'a RowSource) -> BoxFuture<'a, Result<RowList, String>>;
 }
 
-/// The sources of this build.
+/// The [`RowReader`] for all real sources that this build supports.
 pub struct RowSources {
     exec: ExecList,
     access: FlowAccess,
@@ -41,8 +43,8 @@ pub struct RowSources {
 }
 
 impl RowSources {
-    /// With the commands that the operator listed, the variables and files that are allowed, and this node's credentials
-    /// of AWS.
+    /// Creates a reader from the commands that the operator has allowed, the allowed variables and files, and this
+    /// node's AWS credentials.
     pub fn new(exec: ExecList, access: FlowAccess, aws: Provider) -> RowSources {
         RowSources { exec, access, aws, http: HttpClient::new(Reach::Anywhere) }
     }
@@ -77,13 +79,14 @@ impl RowSources {
     }
 }
 
-/// The name of a column without its letter case, which databases and spreadsheets change.
+/// Case-folds a column name, because databases and spreadsheets often change the case of names.
 pub fn folded(name: &str) -> String {
     name.to_uppercase().to_lowercase()
 }
 
-/// The JSON for a value of CSV or YAML without quotes. It is text as it was written, unless JSON would read it as a
-/// whole number. Exports write such a number as `101` or as `101.0`, and every format has to give the same flow.
+/// Converts an unquoted CSV or YAML value to JSON. The value becomes a string, exactly as written, unless it is a valid
+/// JSON integer. Exports write an integer as `101` or `101.0`, so both become numbers: every format must produce the
+/// same flow.
 fn unquoted_value(text: &str) -> String {
     let digits = text.strip_suffix(".0").unwrap_or(text);
     let digits = digits.strip_prefix('-').unwrap_or(digits);
@@ -92,7 +95,8 @@ fn unquoted_value(text: &str) -> String {
     if is_whole { text.to_owned() } else { serde_json::Value::from(text).to_string() }
 }
 
-/// Files may take long, and so does parsing 64 MiB: not on the threads of feeds.
+/// Runs `work` on the blocking thread pool, so that slow file access or parsing up to 64 MiB does not stall the threads
+/// that run flows.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, String> + Send + 'static) -> Result<T, String> {
     tokio::task::spawn_blocking(work).await.map_err(|error| error.to_string())?
 }

@@ -1,4 +1,4 @@
-//! Documents of a collection of MongoDB.
+//! Reads catalog rows from a MongoDB collection.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use tenure_core::catalog::MongoDbRows;
 use super::{RowList, resolved};
 use crate::sink::mongodb::{parse_url, spoken};
 
-/// The driver's own 30 s are half of what a read may take.
+/// Default server selection timeout. The driver's default of 30 s would use up half of the time allowed for a read.
 const FIND_SERVER_WITHIN: Duration = Duration::from_secs(10);
 
 pub(super) async fn read(from: &MongoDbRows) -> Result<RowList, String> {
@@ -24,7 +24,7 @@ pub(super) async fn read(from: &MongoDbRows) -> Result<RowList, String> {
     options.app_name.get_or_insert_with(|| "tenure catalog".to_owned());
     let of_url = options.default_database.clone();
     let named = from.collection.split_once('.').or(of_url.as_deref().map(|database| (database, &*from.collection)));
-    let (database, name) = named.ok_or("the url names no database; write `collection: DATABASE.COLLECTION`")?;
+    let (database, name) = named.ok_or("`url` does not name a database; write `collection: DATABASE.COLLECTION`")?;
     let failed = |error: Error| format!("mongodb {database}.{name}: {}", spoken(&error));
     let database = Client::with_options(options).map_err(failed)?.database(database);
 
@@ -34,7 +34,7 @@ pub(super) async fn read(from: &MongoDbRows) -> Result<RowList, String> {
         rows.push(&plain(document.into()))?;
         is_empty = false;
     }
-    // A collection that is not there is found empty, too.
+    // A query on a missing collection also returns no documents, so check that the collection exists.
     let names = database.list_collection_names().authorized_collections(true);
     if is_empty && !names.await.map_err(failed)?.iter().any(|known| known == name) {
         return Err(format!("the database {} has no collection {name:?}", database.name()));
@@ -42,7 +42,7 @@ pub(super) async fn read(from: &MongoDbRows) -> Result<RowList, String> {
     Ok(rows)
 }
 
-/// Ids, decimals and times become the text that people know them by.
+/// Converts BSON to plain JSON. IDs, decimals and timestamps become their usual string forms.
 fn plain(value: Bson) -> Value {
     match value {
         Bson::Document(members) => members.into_iter().map(|(name, value)| (name, plain(value))).collect(),
@@ -51,7 +51,7 @@ fn plain(value: Bson) -> Value {
         Bson::Boolean(truth) => truth.into(),
         Bson::Int32(number) => number.into(),
         Bson::Int64(number) => number.into(),
-        // JavaScript stores every number so, and a port must not become 9001.0.
+        // JavaScript stores every number as a double, and a port number must not turn into 9001.0.
         Bson::Double(number) if number.fract() == 0.0 && number.abs() < 2_f64.powi(53) => (number as i64).into(),
         Bson::Double(number) => number.into(),
         Bson::Decimal128(number) => number.to_string().into(),

@@ -1,5 +1,7 @@
-//! What an HTTP response says about further pages of its list. Taking the first page for the whole list would remove
-//! running flows, so each sign of more pages is either followed or refused.
+//! Detects from an HTTP response whether its list has more pages.
+//!
+//! Mistaking the first page for the complete list would remove running flows. Any indication of more pages is therefore
+//! either followed or reported as an error.
 //!
 //! Messages name a field but never quote its value, because tokens and URLs may be secret.
 
@@ -12,12 +14,13 @@ use url::Url;
 
 use super::{elements, members, within};
 
-/// Paging fields are looked for this many levels below an object around the list, as in `meta.pagination.links.next`.
+/// Maximum nesting depth at which paging fields are searched in an object that encloses the list, as in
+/// `meta.pagination.links.next`.
 const MAX_DEPTH: usize = 3;
-/// At most so many elements of a `links` array are inspected.
+/// Maximum number of elements of a `links` array that are inspected.
 const MAX_LINKS: usize = 100;
 
-/// What a field or a header means for paging.
+/// The meaning of a field or header for paging.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Meaning {
     /// An object that may hold further paging fields.
@@ -30,17 +33,17 @@ enum Meaning {
     NextToken,
     /// A position that some services also send with the last page.
     Cursor,
-    /// True if there are more rows.
+    /// A flag that is true if there are more rows.
     HasMore,
-    /// The same, but false does not say that this is the last page.
+    /// Like `HasMore`, except that false does not prove that this is the last page.
     IsTruncated,
-    /// False if there are more rows.
+    /// A flag that is false if there are more rows.
     IsLast,
     RowCount,
     PageCount,
 }
 
-/// The names of each meaning, in lower case and without separators.
+/// The field and header names for each meaning, in lower case and without separators.
 const NAMES: [(Meaning, &str); 10] = [
     (
         Meaning::Container,
@@ -74,7 +77,7 @@ const NAMES: [(Meaning, &str); 10] = [
     ),
     (Meaning::PageCount, "totalpages pagecount totalpagecount numpages pages lastpage"),
 ];
-/// Prefixes of vendors and vocabularies, as in `X-WP-Total` or `@odata.nextLink`.
+/// Vendor and vocabulary prefixes that a name may have, as in `X-WP-Total` or `@odata.nextLink`.
 const PREFIXES: [&str; 8] = ["", "x", "xwp", "xms", "xpagination", "pagination", "odata", "hydra"];
 
 fn meaning_of(name: &str) -> Option<Meaning> {
@@ -85,7 +88,7 @@ fn meaning_of(name: &str) -> Option<Meaning> {
     })
 }
 
-/// A number that a response states, and where.
+/// A row or page count from a response, with the field or header that it came from.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct StatedCount {
     number: u64,
@@ -95,21 +98,21 @@ struct StatedCount {
 /// The paging fields of one response. Each `String` describes a field, such as "the field meta.has_more".
 #[derive(Default, Debug)]
 pub(super) struct PageSigns {
-    /// The field, and the URL as written.
+    /// The description of the field that links to the next page, and the URL as written.
     next_url: Option<(String, String)>,
     more: Option<String>,
     token: Option<String>,
     cursor: Option<String>,
-    /// A flag such as `has_more` says that this is the last page.
+    /// Whether a flag such as `has_more` marks this as the last page.
     is_flagged_last: bool,
-    /// A field for the next page is present and empty.
+    /// Whether a field for the next page is present but empty.
     has_empty_next: bool,
     rows: Option<StatedCount>,
     pages: Option<StatedCount>,
 }
 
 impl PageSigns {
-    /// The signs in the headers of the response from `url`.
+    /// Collects the paging information in the headers of the response from `url`.
     pub(super) fn of_headers(headers: &HeaderMap, url: &Url) -> PageSigns {
         let mut signs = PageSigns::default();
         for (name, value) in headers {
@@ -126,7 +129,7 @@ impl PageSigns {
         signs
     }
 
-    /// Adds the signs in the objects around the list, which is at the pointer `items`.
+    /// Adds the paging information in the objects that enclose the list. `items` is the JSON pointer to the list.
     pub(super) fn read_body(&mut self, body: &RawValue, items: &str) {
         for (end, _) in items.match_indices('/') {
             let (outer, inner) = (&items[..end], items[end + 1..].split('/').next().unwrap_or_default());
@@ -138,13 +141,13 @@ impl PageSigns {
         }
     }
 
-    /// The URL of the next page, if the response from `url` has one.
+    /// Returns the URL of the next page, if the response from `url` has one.
     ///
     /// # Errors
-    /// It is no URL, or has another origin.
+    /// Fails if the link is not a valid URL or has a different origin.
     pub(super) fn next_url(&self, url: &Url) -> Result<Option<Url>, String> {
         let Some((place, written)) = &self.next_url else { return Ok(None) };
-        let mut next = url.join(written).map_err(|error| refusal(&format!("{place} is no URL ({error})")))?;
+        let mut next = url.join(written).map_err(|error| refusal(&format!("{place} is not a valid URL ({error})")))?;
         if next.origin() != url.origin() {
             let origin = next.origin().ascii_serialization();
             return Err(refusal(&format!(
@@ -155,22 +158,23 @@ impl PageSigns {
         Ok(Some(next))
     }
 
-    /// Keeps the totals that an earlier page stated. If the list has shrunk since then, a row may have been skipped.
+    /// Keeps the higher of this page's totals and an earlier page's. If the list has shrunk since the earlier page, a
+    /// row may have been skipped.
     pub(super) fn keep_totals_of(&mut self, earlier: PageSigns) {
         self.rows = self.rows.take().max(earlier.rows);
         self.pages = self.pages.take().max(earlier.pages);
     }
 
-    /// Checks that a response without a next URL completes the list, after so many rows and pages.
+    /// Checks that a response without a next URL is the end of the list, given the number of rows and pages read.
     ///
     /// # Errors
-    /// A field says that there is more.
+    /// Fails if a field or header indicates that there are more rows.
     pub(super) fn check_is_last(&self, rows: usize, pages: usize) -> Result<(), String> {
         let token = self.token.as_ref().filter(|_| !self.is_flagged_last);
         // A service that pages by URL ends its list by leaving the URL out, whatever cursor it sends.
         let cursor = self.cursor.as_ref().filter(|_| !self.is_flagged_last && !self.has_empty_next && pages == 1);
         if let Some(place) = self.more.as_ref().or(token).or(cursor) {
-            return Err(refusal(&format!("{place} indicates more rows, but there is no URL of the next page")));
+            return Err(refusal(&format!("{place} indicates more rows, but there is no URL for the next page")));
         }
         for (stated, read, unit) in [(&self.rows, rows, "rows"), (&self.pages, pages, "pages")] {
             if let Some(StatedCount { number, place }) = stated.as_ref().filter(|it| it.number > read as u64) {
@@ -202,7 +206,7 @@ impl PageSigns {
         let Some(meaning) = meaning_of(name) else { return };
         let place = format!("the field {path}{name}");
         if let Some(text) = scalar(value) {
-            // A numeric offset is where this page begins.
+            // A numeric offset is the start of this page, not a cursor for the next one.
             if !(name.eq_ignore_ascii_case("offset") && text.parse::<u64>().is_ok()) {
                 self.note(meaning, place, &text);
             }
@@ -230,7 +234,7 @@ impl PageSigns {
         }
     }
 
-    /// Notes an object that describes the next page, such as `{ "href": .. }`.
+    /// Records the link in an object that describes the next page, such as `{ "href": .. }`.
     fn note_link_object(&mut self, place: String, link: &RawValue) {
         match member(link, &["href", "url", "uri", "link"]) {
             Some(url) => self.note(Meaning::NextUrl, place, &url),
@@ -261,20 +265,21 @@ impl PageSigns {
     }
 }
 
-/// The error for a list with further pages that cannot be followed.
+/// Builds the error message for a list that has more pages which cannot be fetched.
 pub(super) fn refusal(why: &str) -> String {
     format!(
-        "the response is one page of several: {why}; let a command (`exec`) fetch all pages, or set `paged: false` if the response is complete"
+        "the response is one page of several: {why}; use a command (`exec`) to fetch all pages, or set \
+         `paged: false` if the response is complete"
     )
 }
 
-/// A JSON value as text. None for an array or an object.
+/// Returns a JSON scalar as text, or `None` for an array or an object.
 fn scalar(value: &RawValue) -> Option<String> {
     let json = value.get();
     (!json.starts_with(['[', '{'])).then(|| serde_json::from_str(json).unwrap_or_else(|_| json.to_owned()))
 }
 
-/// The first of these members that an object has, as text.
+/// Returns the value, as text, of the first member in `names` that `object` has.
 fn member(object: &RawValue, names: &[&str]) -> Option<String> {
     let all = members(object)?;
     names.iter().find_map(|name| scalar(all.get(*name)?))

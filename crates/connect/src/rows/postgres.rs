@@ -1,4 +1,5 @@
-//! Rows of a query of PostgreSQL. One statement is one snapshot, and the server makes the JSON of every type.
+//! Reads catalog rows with a PostgreSQL query. A single statement sees a single snapshot, and the server converts every
+//! column type to JSON.
 
 use std::pin::pin;
 
@@ -10,8 +11,9 @@ use tokio_postgres::types::Type;
 use super::{RowList, resolved};
 use crate::sink::postgres::Inspection;
 
-/// Under another default time zone every time would be another text, and its flow would change. The server gives up
-/// before the reader does, so that no statement is left behind.
+/// Starts the read transaction. The time zone is fixed, because a different default would change the text of every
+/// timestamp, and with it the flows. The statement timeout is shorter than the reader's, so that no statement is left
+/// running on the server.
 const BEGIN: &str = "BEGIN READ ONLY; SET LOCAL TimeZone = 'UTC'; SET LOCAL statement_timeout = '55s'";
 
 pub(super) async fn read(from: &PostgresRows) -> Result<RowList, String> {
@@ -19,7 +21,7 @@ pub(super) async fn read(from: &PostgresRows) -> Result<RowList, String> {
     let server = Inspection::open(&url, "tenure catalog").await.map_err(|reason| reason.detail)?;
     let failed = |error: tokio_postgres::Error| server.blame(&error).detail;
     server.client.batch_execute(BEGIN).await.map_err(failed)?;
-    // The line break ends a comment at the query's end.
+    // The line break terminates any `--` comment at the end of the user's query.
     let query = format!("SELECT to_jsonb(r.*)::text FROM ({}\n) r", from.query.trim_end().trim_end_matches(';'));
     let no_parameters = std::iter::empty::<(i32, Type)>();
     let mut answer = pin!(server.client.query_typed_raw(&query, no_parameters).await.map_err(failed)?);

@@ -1,4 +1,5 @@
-//! Rows out of a text. What is wrong is told by its place and not quoted: rows hold secrets.
+//! Parses catalog rows from JSON, NDJSON, YAML or CSV text. Errors give a location but never quote the text, because
+//! rows may contain secrets.
 
 use std::borrow::Cow;
 
@@ -8,15 +9,16 @@ use tenure_core::catalog::RowFormat;
 
 use super::{ROWS_MAX, RowList, csv, elements, within, yaml};
 
-/// The rows of a text. `items` points to the list within it, and `item` to the row within each element.
+/// Parses the rows in a text. `items` is the JSON pointer to the list, and `item` is the pointer to the row within each
+/// element.
 ///
 /// # Errors
-/// It is no list in that format, or too long.
+/// Fails if the text is not a list in the given format, or if the list is too long.
 pub fn parse(bytes: &[u8], format: RowFormat, items: &str, item: &str) -> Result<RowList, String> {
     parse_inspecting(bytes, format, items, item, |_| ())
 }
 
-/// The same, and `inspect` sees the whole document if the format is JSON or YAML.
+/// Like [`parse`], but also passes the whole document to `inspect` if the format is JSON or YAML.
 pub(super) fn parse_inspecting(
     bytes: &[u8],
     format: RowFormat,
@@ -42,7 +44,11 @@ pub(super) fn parse_inspecting(
         RowFormat::Json => {
             let hint = |error: serde_json::Error| {
                 let cause = yaml::cause_of_error(&text, error.line()).filter(|cause| !cause.contains("tab"));
-                format!("{}; {}", no_json(error), cause.unwrap_or("`format` may be ndjson, yaml or csv"))
+                format!(
+                    "{}; {}",
+                    no_json(error),
+                    cause.unwrap_or("if it is in another format, set `format` to ndjson, yaml or csv")
+                )
             };
             of_document(serde_json::from_str(&text).map_err(hint)?)
         }
@@ -53,7 +59,7 @@ pub(super) fn parse_inspecting(
     Ok(rows)
 }
 
-/// The format that a file's ending or a media type names.
+/// Guesses the format from a file extension or a media type.
 pub(super) fn format_of(name: &str) -> RowFormat {
     let has = |words: &[&str]| words.iter().any(|word| name.to_ascii_lowercase().contains(word));
     if has(&["ndjson", "jsonl", "json-lines"]) {
@@ -67,26 +73,29 @@ pub(super) fn format_of(name: &str) -> RowFormat {
     }
 }
 
-/// What a byte order mark says, else UTF-8, else what spreadsheets save on Windows.
+/// Decodes text according to its byte order mark. Without a mark, it tries UTF-8 and then Windows-1252, which
+/// spreadsheets use on Windows.
 fn decoded(bytes: &[u8]) -> Result<Cow<'_, str>, String> {
     let guessed = || (if is_utf8(bytes) { UTF_8 } else { WINDOWS_1252 }, 0);
     let (encoding, mark) = Encoding::for_bom(bytes).unwrap_or_else(guessed);
     let (text, has_errors) = encoding.decode_without_bom_handling(&bytes[mark..]);
     let line_of = |wrong: char| text.find(wrong).map(|at| 1 + csv::line_breaks(&text[..at]));
     if let Some(line) = line_of('\0') {
-        return Err(format!("line {line} holds a NUL character; if the file is UTF-16, save it as UTF-8"));
+        return Err(format!("line {line} contains a NUL character; if the file is UTF-16, save it as UTF-8"));
     }
     match line_of(char::REPLACEMENT_CHARACTER).filter(|_| has_errors) {
         Some(line) => {
-            Err(format!("line {line} is not {}, as the rest of the text is; save it as UTF-8", encoding.name()))
+            Err(format!("line {line} is not {}, unlike the rest of the text; save the file as UTF-8", encoding.name()))
         }
         None => Ok(text),
     }
 }
 
-/// True if all of it is UTF-8, or so much that one stray byte must not change every other row's letters.
+/// Returns true if the text is valid UTF-8, or is clearly UTF-8 apart from stray bytes. One stray byte must not change
+/// how the letters in all other rows are decoded.
 fn is_utf8(bytes: &[u8]) -> bool {
-    // In Windows-1252, a letter before a typographic mark, as in `ß“`, happens to be UTF-8 for a rare character.
+    // In Windows-1252, a letter followed by a typographic mark, as in `ß“`, happens to be valid UTF-8 for a rare
+    // character. So only common characters count as evidence.
     let is_common =
         |c: char| matches!(c, '\u{a0}'..='\u{21b}' | '\u{1e00}'..='\u{1eff}' | '\u{2000}'..='\u{2bff}' | '\u{fe00}'..);
     let has_evidence = |text: &str| {
@@ -98,13 +107,16 @@ fn is_utf8(bytes: &[u8]) -> bool {
 
 fn of_array(whole: &RawValue, items: &str, item: &str) -> Result<RowList, String> {
     let elements = within(whole, items).and_then(|list| elements(list.get(), ROWS_MAX));
-    let place = if items.is_empty() { "the top" } else { items };
-    of_elements(&elements.ok_or_else(|| format!("there is no list at {place}; `items` says where it is"))?, item)
+    let place = if items.is_empty() { "the top level" } else { items };
+    of_elements(
+        &elements.ok_or_else(|| format!("there is no list at {place}; set `items` to the JSON pointer of the list"))?,
+        item,
+    )
 }
 
 fn of_elements(elements: &[&RawValue], item: &str) -> Result<RowList, String> {
     let mut rows = RowList::default();
-    // An element without its row becomes a bad row, so that it is not taken for one that is gone.
+    // An element that has nothing at `item` becomes an invalid row, so that it is not mistaken for a deleted row.
     elements.iter().try_for_each(|element| rows.push(&within(element, item)))?;
     Ok(rows)
 }
@@ -153,7 +165,7 @@ mod tests {
             ("id,key\n1, \"MARKER\n2,x\n3,5\"\n", RowFormat::Csv, "line 2: a quote"),
             ("Feeds of 2026\nid,key\n1,MARKER", RowFormat::Csv, "title"),
             ("Feeds of 2026;\nid;key\n1;MARKER", RowFormat::Csv, "title"),
-            ("id,key\n1,MARKER\0", RowFormat::Csv, "line 2 holds a NUL"),
+            ("id,key\n1,MARKER\0", RowFormat::Csv, "line 2 contains a NUL"),
             ("- id: 1\n\tkey: MARKER", RowFormat::Yaml, "tab"),
             ("- id: 1\n  id: MARKER", RowFormat::Yaml, "line 2: a key is given twice"),
             ("- id: 1\n---\n- id: MARKER", RowFormat::Yaml, "second YAML document"),

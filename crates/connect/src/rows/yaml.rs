@@ -1,5 +1,5 @@
-//! YAML as JSON, with every value as it was written. A YAML library would make 7 of `007` and 1.1 of `1.10`, so this
-//! works on the events of its parser.
+//! Converts YAML to JSON, keeping every value as it was written. A YAML library would turn `007` into 7 and `1.10` into
+//! 1.1, so this module works directly on the parser's events.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -12,13 +12,14 @@ use super::{
     unquoted_value,
 };
 
-/// Collections are read recursively.
+/// Maximum nesting depth. It is needed because collections are parsed recursively.
 const MAX_DEPTH: usize = 64;
-/// Anchors and aliases may copy this much, and [`COPIED_PER_BYTE`] for each byte of the text.
+/// Base allowance for the bytes that anchors and aliases may copy. Each byte of the text adds [`COPIED_PER_BYTE`] to
+/// it.
 const MIN_COPIED_BYTES: usize = 4 * 1024 * 1024;
 const COPIED_PER_BYTE: usize = 64;
 
-/// The one document of a text, as JSON. Errors quote no value, because rows hold secrets.
+/// Converts a text with a single YAML document to JSON. Errors never quote a value, because rows may contain secrets.
 pub(super) fn to_json(text: &str) -> Result<Box<RawValue>, String> {
     let mut reader = Reader { text, parser: Parser::new_from_str(text), line: 1, anchors: HashMap::new(), copied: 0 };
     let mut json = None;
@@ -40,16 +41,17 @@ pub(super) fn to_json(text: &str) -> Result<Box<RawValue>, String> {
     RawValue::from_string(json.unwrap_or_else(|| "null".to_owned())).map_err(|error| error.to_string())
 }
 
-/// The likely cause of a syntax error in or just before that line, if it is one that the parser does not name.
+/// Returns the likely cause of a syntax error on or just before `line`, for common errors that the parser does not
+/// explain.
 pub fn cause_of_error(text: &str, line: usize) -> Option<&'static str> {
     let near: Vec<&str> = text.lines().take(line).skip(line.saturating_sub(3)).collect();
     let is_comment = |line: &str| line.trim_start().starts_with("//") || line.trim_start().starts_with("/*");
-    // The parser reports a tab at the value before it, so the next line counts, too.
+    // The parser reports a tab at the value that precedes it, so the next line must be checked too.
     let is_tabbed = |line: &str| line.trim_start_matches([' ', '-']).starts_with('\t');
     if near.iter().any(|line| line.contains('\u{a0}')) {
         Some("there is a no-break space (U+00A0) where YAML needs an ordinary space")
     } else if text.lines().take(line).any(is_comment) {
-        Some("neither JSON nor YAML has `//` comments; remove it, or use `#` in YAML")
+        Some("neither JSON nor YAML has `//` comments; remove the comment, or use `#` in YAML")
     } else if near.into_iter().chain(text.lines().nth(line)).any(is_tabbed) {
         Some("a tab is used for indentation; YAML needs spaces")
     } else {
@@ -60,10 +62,11 @@ pub fn cause_of_error(text: &str, line: usize) -> Option<&'static str> {
 struct Reader<'t> {
     text: &'t str,
     parser: Parser<'t, StrInput<'t>>,
-    /// That of the latest event.
+    /// The line of the latest parser event.
     line: usize,
     anchors: HashMap<usize, String>,
-    /// How many bytes anchors and aliases have copied, with which a short text could fill the memory.
+    /// Number of bytes copied by anchors and aliases so far. It is limited, because otherwise a short text could
+    /// exhaust memory.
     copied: usize,
 }
 
@@ -87,7 +90,7 @@ impl<'t> Reader<'t> {
 
     fn value(&mut self, event: Event<'t>, depth: usize) -> Result<String, String> {
         if depth > MAX_DEPTH {
-            return Err(format!("line {}: the YAML is nested more than {MAX_DEPTH} deep", self.line));
+            return Err(format!("line {}: the YAML is nested more than {MAX_DEPTH} levels deep", self.line));
         }
         let (anchor, json) = match event {
             Event::Scalar(text, style, anchor, tag) => {
@@ -105,10 +108,15 @@ impl<'t> Reader<'t> {
                 let json = json.clone();
                 return self.count_copy(json.len()).map(|()| json);
             }
-            _ => return Err(format!("line {}: an alias names no anchor that is complete before it", self.line)),
+            _ => {
+                return Err(format!(
+                    "line {}: an alias refers to an anchor that is not fully defined before it",
+                    self.line
+                ));
+            }
         };
         if anchor != 0 {
-            // What an entry of the table takes counts, too.
+            // Also count the overhead of the entry in the anchor table.
             self.count_copy(json.len() + 64)?;
             self.anchors.insert(anchor, json.clone());
         }
@@ -118,7 +126,7 @@ impl<'t> Reader<'t> {
     fn count_copy(&mut self, bytes: usize) -> Result<(), String> {
         self.copied += bytes;
         if self.copied > MIN_COPIED_BYTES + COPIED_PER_BYTE * self.text.len() {
-            return Err(format!("line {}: the aliases expand to too much; write the rows out", self.line));
+            return Err(format!("line {}: the aliases expand to too much data; write the rows out in full", self.line));
         }
         check_length(self.copied / 2)
     }
@@ -149,14 +157,16 @@ impl<'t> Reader<'t> {
                     let json = self.value(event, depth + 1)?;
                     (serde_json::from_str(&json).unwrap_or(json), ScalarStyle::DoubleQuoted)
                 }
-                _ => return Err(format!("line {}: a key is not a plain text", self.line)),
+                _ => {
+                    return Err(format!("line {}: a mapping key must be a scalar, not a list or a mapping", self.line));
+                }
             };
             let (line, event) = (self.line, self.next()?);
             let value = self.value(event, depth + 1)?;
             if key == "<<" && style == ScalarStyle::Plain {
                 let list = if value.starts_with('[') { value } else { format!("[{value}]") };
-                let all: Vec<BTreeMap<String, Box<RawValue>>> =
-                    serde_json::from_str(&list).map_err(|_| format!("line {line}: `<<` takes mappings"))?;
+                let all: Vec<BTreeMap<String, Box<RawValue>>> = serde_json::from_str(&list)
+                    .map_err(|_| format!("line {line}: the value of `<<` must be a mapping or a list of mappings"))?;
                 all.into_iter().flatten().for_each(|(key, value)| _ = merged.entry(key).or_insert(value));
             } else if own.insert(key, RawValue::from_string(value).map_err(|error| error.to_string())?).is_some() {
                 return Err(format!("line {line}: a key is given twice in one mapping"));

@@ -6,7 +6,7 @@ fn url() -> Url {
     Url::parse("https://h/api/feeds?page=1").unwrap()
 }
 
-/// What follows a first page with two rows: the next URL, nothing, or an error.
+/// Returns the outcome after a first page with two rows: the next URL, the end of the list, or an error.
 fn after(signs: &PageSigns) -> Result<Option<String>, String> {
     match signs.next_url(&url())? {
         Some(next) => Ok(Some(next.into())),
