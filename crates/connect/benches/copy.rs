@@ -1,11 +1,15 @@
-//! TCP feeds into PostgreSQL, exactly once, beside `\copy` of the same rows in binary.
+//! Benchmarks exactly-once delivery from TCP feeds into PostgreSQL, and compares it with a binary `\copy` of the same
+//! rows.
 //!
 //! ```console
 //! $ cargo bench -p tenure-connect --bench copy
 //! ```
 //!
-//! `TENURE_BENCH_FEEDS` (`1,100`: first one feed, then a hundred), `TENURE_BENCH_ROWS` (of a run, all feeds
-//! together) and `TENURE_BENCH_PAIRS` change the size.
+//! These environment variables set the size of the benchmark:
+//!
+//! - `TENURE_BENCH_FEEDS`: the numbers of feeds to measure. `1,100` runs first one feed, then a hundred.
+//! - `TENURE_BENCH_ROWS`: the number of rows in one run, summed over all feeds.
+//! - `TENURE_BENCH_PAIRS`: the number of repetitions, each with one run of Tenure and one of `\copy`.
 
 #[path = "../tests/support/mod.rs"]
 mod support;
@@ -41,12 +45,12 @@ use tokio::task::JoinSet;
 
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
-/// Longer than any run: no session ends here.
+/// How long the flows' grants stay valid. It is longer than any run, so no session expires during the benchmark.
 const SESSION: Duration = Duration::from_secs(24 * 3600);
 
 fn main() -> Outcome<()> {
     let asked = |word| std::env::args().any(|argument| argument == word);
-    // `cargo test --benches` runs this, too, without a word, and wants no measurement.
+    // `cargo test --benches` also runs this program, without `--bench`, and must not start a measurement.
     if !asked("--bench") || asked("--test") {
         println!("nothing is measured without --bench");
         return Ok(());
@@ -57,10 +61,13 @@ fn main() -> Outcome<()> {
     let build =
         if cfg!(debug_assertions) { "with debug assertions; to quote figures use cargo bench" } else { "release" };
     println!("build   {build}; load before: {}", fs::read_to_string("/proc/loadavg")?.trim_end());
-    println!("ours    {rows} JSON records over TCP into PostgreSQL, exactly once, from start to the last settled row");
+    println!(
+        "ours    {rows} JSON records over TCP into PostgreSQL, exactly once, from start to the last committed row"
+    );
     let fsync = server.sql(&server.url(), "SHOW fsync");
     println!(
-        "\\copy   the same rows by psql, from a binary file into a like table; by turns with ours, fsync {fsync}\n"
+        "\\copy   the same rows with psql, from a binary file into an identical table; alternating with \
+         ours, fsync {fsync}\n"
     );
     println!("           rows/s              processor time, µs/row");
     println!("feeds    ours   \\copy  ratio   ours  server  server for \\copy");
@@ -91,22 +98,22 @@ fn line(feeds: u64, [ours, copy, ratio, client, server, copy_server]: &[f64; 6])
     format!("{feeds:5} {ours:7.0} {copy:7.0} {ratio:6.2} {client:6.2} {server:7.2} {copy_server:17.2}")
 }
 
-/// Whole numbers above zero, parted by commas.
+/// Parses the environment variable `name`, or else `default`, as a comma-separated list of positive integers.
 fn setting(name: &str, default: &str) -> Result<Vec<u64>, String> {
     let text = std::env::var(name).unwrap_or_else(|_| default.to_owned());
     let all: Option<Vec<u64>> =
         text.split(',').map(|number| number.trim().parse().ok().filter(|number| *number > 0)).collect();
-    all.ok_or_else(|| format!("{name} is {text:?}; it wants whole numbers such as {default}"))
+    all.ok_or_else(|| format!("{name} is {text:?}; expected positive integers such as {default}"))
 }
 
-/// The lowest, the median and the highest.
+/// Returns the minimum, the median and the maximum of the values.
 fn spread(mut all: Vec<f64>) -> [f64; 3] {
     all.sort_by(f64::total_cmp);
     let last = all.len() - 1;
     [all[0], f64::midpoint(all[last / 2], all[last.div_ceil(2)]), all[last]]
 }
 
-/// The same rows by feeds and by `\copy`.
+/// Loads the same rows once through flows and once with `\copy`, and returns the cost of each run.
 fn pair(server: &Postgres, feeds: u64, each: u64) -> Outcome<(Spent, Spent)> {
     let url = server.database();
     server.sql(&url, "CHECKPOINT");
@@ -114,7 +121,10 @@ fn pair(server: &Postgres, feeds: u64, each: u64) -> Outcome<(Spent, Spent)> {
     let (stored, last) = (server.sql(&url, "SELECT count(*), sum(seq) FROM trades"), FIRST + feeds * each - 1);
     let sent = format!("{}|{}", feeds * each, (FIRST..=last).map(u128::from).sum::<u128>());
     if stored != sent {
-        return Err(format!("count and sum of the sequence numbers: {sent} were sent, {stored} are stored").into());
+        return Err(format!(
+            "the row count and the sum of sequence numbers do not match: sent {sent}, stored {stored}"
+        )
+        .into());
     }
     let file = server.data_dir().with_file_name("trades.copy");
     let copy = |what| server.sql(&url, &format!("\\copy {what} '{}' WITH (FORMAT binary)", file.display()));
@@ -129,7 +139,7 @@ fn pair(server: &Postgres, feeds: u64, each: u64) -> Outcome<(Spent, Spent)> {
     Ok((ours, theirs))
 }
 
-/// One attempt of each flow, as a node runs it, until all rows are settled.
+/// Runs one attempt of each flow, as a node would, until all rows are committed.
 fn stream(server: &Postgres, url: &str, feeds: u64, each: u64) -> Outcome<Spent> {
     let secret = tempfile::NamedTempFile::new()?;
     fs::write(&secret, url)?;
@@ -168,11 +178,11 @@ fn stream(server: &Postgres, url: &str, feeds: u64, each: u64) -> Outcome<Spent>
         let all_settled = async {
             while settled() < feeds * each {
                 let before = settled();
-                eventually("more rows are settled", || settled() > before).await;
+                eventually("more rows are committed", || settled() > before).await;
             }
         };
         tokio::select! {
-            ended = running.join_next() => return Err(format!("a flow ended: {ended:?}").into()),
+            ended = running.join_next() => return Err(format!("a flow exited early: {ended:?}").into()),
             () = all_settled => {}
         }
         let spent = meter.read();
@@ -180,19 +190,19 @@ fn stream(server: &Postgres, url: &str, feeds: u64, each: u64) -> Outcome<Spent>
         running.join_all().await;
         spent
     })?;
-    let feeding = source.join().map_err(|_| "the feed server broke")??;
+    let feeding = source.join().map_err(|_| "the feed server panicked")??;
     spent.client = spent.client.saturating_sub(feeding);
     Ok(spent)
 }
 
-/// Time, and the processor time of this process and of the server.
+/// The cost of a run: elapsed time, and the CPU time of this process and of the PostgreSQL server.
 struct Spent {
     time: Duration,
     client: Duration,
     server: Duration,
 }
 
-/// Reads what was spent since its start.
+/// Measures elapsed time and CPU time since it was started.
 struct Meter {
     start: Instant,
     client: Duration,
@@ -219,24 +229,24 @@ fn processor(clock: ClockId) -> Duration {
     Duration::new(time.tv_sec.cast_unsigned(), time.tv_nsec as u32)
 }
 
-/// The processor time of a process and its children, ended ones included.
+/// Returns the CPU time of a process and its children, including children that have exited.
 fn processor_of(parent: &str) -> Outcome<Duration> {
     let own = || {
-        let (_, own, ended) = times(&Path::new("/proc").join(parent)).ok_or("the server has ended")?;
+        let (_, own, ended) = times(&Path::new("/proc").join(parent)).ok_or("the PostgreSQL server has exited")?;
         Ok::<_, Box<dyn Error>>(own + ended)
     };
     loop {
         let before = own()?;
         let processes = fs::read_dir("/proc")?.flatten().filter_map(|process| times(&process.path()));
         let children: u64 = processes.filter(|(of, ..)| of == parent).map(|(_, own, _)| own).sum();
-        // A child that ended meanwhile may be in neither number.
+        // A child that exited during the scan may be missing from both sums, so retry if the parent's total changed.
         if own()? == before {
             return Ok(Duration::from_secs_f64((before + children) as f64 / clock_ticks_per_second() as f64));
         }
     }
 }
 
-/// A process's parent, its ticks of processor time, and those of its children that have ended.
+/// Returns a process's parent PID, its CPU time in ticks, and the CPU ticks of its children that have exited.
 fn times(process: &Path) -> Option<(String, u64, u64)> {
     let stat = fs::read_to_string(process.join("stat")).ok()?;
     let fields: Vec<&str> = stat.rsplit_once(") ")?.1.split(' ').collect();
@@ -244,12 +254,13 @@ fn times(process: &Path) -> Option<(String, u64, u64)> {
     Some((fields[1].to_owned(), ticks(11..13)?, ticks(13..15)?))
 }
 
-/// The first sequence number. All have ten digits, so that one can be written over another.
+/// The first sequence number. Every sequence number has ten digits, so it can be overwritten in place.
 const FIRST: u64 = 1_000_000_000;
-/// How many records are ready-made: as many as the last three digits count.
+/// Number of pre-generated records: one for each value of the last three digits of the sequence number.
 const READY: u64 = 1000;
 
-/// Takes that many readers; brings back the processor time that it took to serve them, once they are gone.
+/// Starts a feed server that accepts `readers` connections. After they have all closed, its thread returns the CPU time
+/// spent serving them.
 fn start_feeds(readers: usize) -> io::Result<(SocketAddr, JoinHandle<io::Result<Duration>>)> {
     let listener = TcpListener::bind(("127.0.0.1", 0))?;
     let (address, records) = (listener.local_addr()?, Records::ready());
@@ -259,17 +270,20 @@ fn start_feeds(readers: usize) -> io::Result<(SocketAddr, JoinHandle<io::Result<
             Ok(thread::spawn(move || records.serve(reader)))
         };
         let feeds: Vec<_> = listener.incoming().take(readers).map(serve).collect::<io::Result<_>>()?;
-        feeds.into_iter().map(|feed| feed.join().unwrap_or_else(|_| Err(io::Error::other("a feed broke")))).sum()
+        feeds
+            .into_iter()
+            .map(|feed| feed.join().unwrap_or_else(|_| Err(io::Error::other("a feed thread panicked"))))
+            .sum()
     });
     Ok((address, server))
 }
 
-/// Records that cost next to nothing: the same are sent again and again, with other high digits in their
-/// sequence numbers.
+/// Pre-generated records that are very cheap to send. The same buffer is sent repeatedly, and only the leading digits
+/// of the sequence numbers change.
 #[derive(Clone)]
 struct Records {
     text: Vec<u8>,
-    /// Where each begins, and where the last one ends.
+    /// The offset in `text` of each record, followed by the end offset of the last record.
     starts: Vec<usize>,
 }
 
@@ -289,7 +303,7 @@ impl Records {
         Records { text, starts }
     }
 
-    /// Sends what the reader asks for, and nothing more while it stays.
+    /// Sends the range of records that the reader requests, then waits for the reader to disconnect.
     fn serve(mut self, mut reader: TcpStream) -> io::Result<Duration> {
         let mut hello = String::new();
         BufReader::new(&reader).read_line(&mut hello)?;

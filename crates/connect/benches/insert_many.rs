@@ -1,6 +1,7 @@
-//! Records into MongoDB, exactly once, beside a bare `insertMany` of the same documents: `cargo xtask bench insert_many`.
+//! Benchmarks exactly-once writes to MongoDB, and compares them with a plain `insertMany` of the same documents. Run it
+//! with `cargo xtask bench insert_many`.
 //!
-//! The sink begins with JSON text and the driver with finished BSON. Both wait for a majority.
+//! The sink starts from JSON text, whereas the driver is given ready-made BSON. Both use the write concern `majority`.
 
 #[path = "../tests/support/mod.rs"]
 mod support;
@@ -28,7 +29,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let sinks = Sinks::new("tenure/bench/1", world());
     let record = r#"{"seq":1234567,"price":101.25,"size":7,"symbol":"ACME","note":"a record of usual size"}"#;
     let document = rawdoc! { "seq": 1_234_567_i64, "price": 101.25, "size": 7_i64, "symbol": "ACME", "note": "a record of usual size" };
-    println!("| flows x rows | sink, rows/s | insertMany, rows/s | ratio (least to most) |");
+    println!("| flows x rows | sink, rows/s | insertMany, rows/s | ratio (min to max) |");
     for (flows, rows) in [(1, 10_000), (200, 100), (1_000, 10)] {
         let handles = join_all((0..flows).map(async |n| {
             let flow = json!({
@@ -36,9 +37,11 @@ async fn main() -> Result<(), Box<dyn Error>> {
                 "sink": { "mongodb": { "url": { "value": url }, "collection": "sink" } },
             });
             let flow = spec(&flow.to_string());
-            let (handle, grant) =
-                (sinks.handle(&flow).expect("a handle"), Grant { flow: flow.id.clone(), ..grant(RideThrough, 1) });
-            handle.claim(&grant).await.expect("a claim");
+            let (handle, grant) = (
+                sinks.handle(&flow).expect("the sink can be opened"),
+                Grant { flow: flow.id.clone(), ..grant(RideThrough, 1) },
+            );
+            handle.claim(&grant).await.expect("the claim succeeds");
             (handle, grant)
         }))
         .await;
@@ -53,9 +56,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
             let start = Instant::now();
             bare.insert_many(std::iter::repeat_n(&document, flows * rows)).await?;
             let (theirs, start) = (rate(start), Instant::now());
-            let writes = handles
-                .iter()
-                .map(|(handle, grant)| handle.write(grant.permit(Moment(0)).expect("a permit"), seq, batch.clone()));
+            let writes = handles.iter().map(|(handle, grant)| {
+                handle.write(grant.permit(Moment(0)).expect("the grant is valid"), seq, batch.clone())
+            });
             for written in join_all(writes.map(tokio::spawn)).await {
                 assert_eq!(written?, Written::Settled { rows: rows as u64, rejected: 0 });
             }

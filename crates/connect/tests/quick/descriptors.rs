@@ -1,5 +1,5 @@
-//! What happens when this process may open no more files. Alone in its process, because it lowers the
-//! limit.
+//! Tests what happens when the process reaches its open file limit. The test runs in its own process, because it lowers
+//! that limit.
 
 use std::{fs::File, net::TcpListener, sync::Arc};
 
@@ -41,20 +41,20 @@ async fn run_out_of_descriptors() {
             Ok(source) => running.push(source),
             Err(reason) => break reason,
         }
-        assert!(running.len() < LIMIT as usize, "nothing was refused");
+        assert!(running.len() < LIMIT as usize, "no open was refused");
     };
     assert_eq!(refused.code, Code::Paced);
-    for word in ["120 files", "ulimit -n", "LimitNOFILE="] {
+    for word in ["120 open files", "ulimit -n", "LimitNOFILE="] {
         assert!(refused.detail.contains(word), "{word}: {refused}");
     }
     assert_eq!(open(r#"{"exec": {"name": "feed"}}"#).await.err(), Some(refused.clone()));
     assert_eq!(sources.room(), Err(refused));
 
     let others: Vec<File> = std::iter::from_fn(|| File::open("/dev/null").ok()).collect();
-    assert_eq!(others.len() as u64, LIMIT / 4, "a quarter of a small limit is kept");
-    assert!(sources.room().is_err(), "also when nothing at all can be opened");
+    assert_eq!(others.len() as u64, LIMIT / 4, "a quarter of a small limit is reserved");
+    assert!(sources.room().is_err(), "there is no room when no file can be opened at all");
     let calls = others.iter().filter(descriptors::may_keep).count() as u64;
-    assert_eq!(calls, LIMIT / 8, "half of that is not for calls either");
+    assert_eq!(calls, LIMIT / 8, "incoming connections may only use half of the reserve");
     drop(others);
 
     running.pop();

@@ -1,4 +1,4 @@
-//! Sources, pipelines and the SQLite sink, with real sockets and files. Part of `cargo test`.
+//! Tests of sources, pipelines and the SQLite sink, with real sockets and files. They run as part of `cargo test`.
 
 #[path = "../support/mod.rs"]
 mod support;

@@ -1,4 +1,5 @@
-//! What an idle feed costs. Alone in its process, because it looks at the process's memory.
+//! Measures the memory used by an idle feed. The test runs in its own process, because it reads the process's memory
+//! usage.
 
 use std::{
     net::TcpListener,
@@ -24,7 +25,7 @@ use tokio::runtime::Builder;
 
 use crate::support::{eventually, grant, spec, world};
 
-/// The sink of feeds that never say anything.
+/// A sink for feeds that never send anything.
 struct Unused;
 
 impl FlowSink for Unused {
@@ -41,7 +42,7 @@ impl FlowSink for Unused {
     }
 }
 
-/// Resident memory in bytes.
+/// Returns the resident memory of this process in bytes.
 fn resident() -> usize {
     let pages = std::fs::read_to_string("/proc/self/statm").unwrap();
     pages.split(' ').nth(1).unwrap().parse::<usize>().unwrap() * rustix::param::page_size()
@@ -60,12 +61,12 @@ async fn measure_idle_feeds() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     let kept = std::thread::spawn(move || {
-        // The other ends, held by the kernel alone.
+        // Keep the server ends of the connections open. They only use kernel memory.
         listener.incoming().take(WARM + FEEDS).map(Result::unwrap).collect::<Vec<_>>()
     });
     let (sink, opener, world) = (Arc::new(Unused), Arc::new(Sources::new(ExecList::default())), world());
     let node = MemoryBudget::default();
-    // A node shares one spec among nobody; here it is shared, so that the feed alone is measured.
+    // On a real node each flow has its own spec. Here all flows share one, so that only the feed is measured.
     let spec = spec(&format!(
         r#"{{"id": "f", "source": {{"tcp": {{"address": "{address}"}}}}, "codec": {{"ndjson": {{"position": "/seq"}}}},
              "sink": {{"sqlite": {{"path": "x", "table": "t", "columns": {{"seq": "/seq"}}}}}}}}"#

@@ -1,4 +1,4 @@
-//! Sinks against real database servers. Part of `cargo xtask test`.
+//! Tests of the sinks against real database servers. They run as part of `cargo xtask test`.
 
 #[path = "../support/mod.rs"]
 mod support;

@@ -1,4 +1,4 @@
-//! What the fence promises, whichever database keeps it.
+//! Contract tests for the guarantees of the fence, which every database sink must pass.
 
 use std::sync::Arc;
 
@@ -8,7 +8,8 @@ use tenure_core::{flow::reason::Code, grant::Grant, token::Token};
 
 use super::sinks::{Database, at, claimed, document, fenced, grant, open, rows, settled, sinks, spec, token_in, write};
 
-/// Defines a module `fence` with a test of each promise below. The expression gives each test an empty database.
+/// Defines a module `fence` with one test for each guarantee below. The expression must create an empty database for
+/// each test.
 #[macro_export]
 macro_rules! fence_contract {
     ($database:expr) => {
@@ -68,7 +69,7 @@ pub(crate) async fn a_fence_never_goes_back(database: &dyn Database) {
     let sinks = sinks("a/1");
     let mut highest = 0;
     for (turn, epoch) in [3, 1, 5, 5, 4, 9, 2, 9, 8].into_iter().enumerate() {
-        // Each turn another holder: even the same token does not pass.
+        // Each turn uses a different holder, so even an equal token is rejected.
         let result = database.handle(&sinks, "f").claim(&grant("f", epoch, turn as u128)).await;
         assert_eq!(result.is_ok(), epoch > highest, "epoch {epoch} after {highest}");
         highest = highest.max(epoch);
@@ -106,7 +107,7 @@ pub(crate) async fn a_fence_is_raised_anew_where_somebody_removed_the_tables(dat
     sink.claim(&g).await.unwrap();
     let stopped = grant("f", 2, 2);
     if database.drop_tables() {
-        assert!(matches!(sink.fence(&stopped).await, Err(ClaimError::Failed(_))), "told once");
+        assert!(matches!(sink.fence(&stopped).await, Err(ClaimError::Failed(_))), "the missing table is reported once");
     }
     assert_eq!(sink.fence(&stopped).await, Ok(()));
     assert_eq!(database.tables(), ["tenure_flow_fence", "tenure_rejected"]);
@@ -121,7 +122,7 @@ pub(crate) async fn a_table_that_does_not_fit_keeps_no_flow_from_being_fenced_of
     let changed = open(&sinks, &spec("f", database.unfit()));
     let Err(ClaimError::Failed(reason)) = changed.claim(&g2).await else { panic!() };
     assert_eq!(reason.code, Code::SinkRefuses);
-    assert_eq!(token_in(database, &sinks).await, Some(Token::first(1, 1)), "a claim that fails raises nothing");
+    assert_eq!(token_in(database, &sinks).await, Some(Token::first(1, 1)), "a failed claim does not raise the fence");
     assert_eq!(changed.fence(&g2).await, Ok(()));
     assert_eq!(write(&old, &g1, 2, rows(1..2)).await, fenced(2));
     assert_eq!(database.numbers(), [0]);
@@ -141,12 +142,17 @@ pub(crate) async fn a_position_counts_for_the_rows_that_it_is_about_and_for_no_o
 
     assert_eq!(claim(&u, 2).await, claimed(1, None), "nothing is in this table yet");
     assert_eq!(write(&u, &grant("f", 2, 1), 2, at("7", rows(0..1))).await, settled(1, 0));
-    assert_eq!(t.fence(&grant("f", 3, 1)).await, Ok(()), "whoever only raises the fence wants no table");
+    assert_eq!(t.fence(&grant("f", 3, 1)).await, Ok(()), "raising the fence alone does not depend on the table");
     assert_eq!(claim(&u, 4).await, claimed(2, Some("7")));
     let ordered = json!({"ndjson": {"position": {"at": "/n", "order": "increasing"}}});
     assert_eq!(claim(&handle("u", ordered), 5).await, claimed(2, Some("7")));
-    assert_eq!(claim(&handle("u", by("/time")), 6).await, claimed(2, None), "7 is no time");
-    // Two of these claims began anew, and whoever watches the fence rows is told so.
+    assert_eq!(
+        claim(&handle("u", by("/time")), 6).await,
+        claimed(2, None),
+        "a position from `/n` is not valid for `/time`"
+    );
+    // Two of these claims discarded the position, and each raised the origin so that readers of the fence row can
+    // detect it.
     database.store_origin();
     assert_eq!(database.numbers(), [0, 2]);
 }

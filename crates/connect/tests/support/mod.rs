@@ -1,5 +1,4 @@
-//! What every test here stands on: the machine's own clock, a checked flow, a grant of it, and
-//! patience with a deadline.
+//! Helpers shared by all tests of this crate: a real clock, a validated flow, a grant, and polling with a timeout.
 
 #![allow(dead_code, reason = "each binary uses a part of it")]
 
@@ -21,10 +20,11 @@ use tenure_core::{
     token::{Holder, Token},
 };
 
-/// Longer than anything here takes; a test that needs it has failed.
+/// Timeout for every wait in these tests. It is far longer than anything should take, so reaching it means that the
+/// test has failed.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 
-/// The machine's clock and tokio's sleep.
+/// A `World` that uses the system's monotonic clock and Tokio's timers.
 #[derive(Debug)]
 pub(crate) struct Real(Instant);
 
@@ -42,18 +42,18 @@ impl World for Real {
     }
 }
 
-/// The one clock of this process.
+/// Returns a real `World`. All of them in this process share the same start time.
 pub(crate) fn world() -> Arc<Real> {
     static START: LazyLock<Instant> = LazyLock::new(Instant::now);
     Arc::new(Real(*START))
 }
 
-/// A flow from a JSON document.
+/// Parses and validates a flow from a JSON document.
 pub(crate) fn spec(json: &str) -> Arc<Spec> {
     Arc::new(serde_json::from_str::<Document>(json).unwrap().check().unwrap())
 }
 
-/// A grant of the flow `f`, valid until the clock shows 1000.
+/// Returns a grant for the flow `f` that is valid until the clock reaches 1000 ms.
 pub(crate) fn grant(on_lease_loss: OnLeaseLoss, epoch: u64) -> Grant {
     Grant {
         flow: FlowId::new("f").unwrap(),
@@ -65,11 +65,11 @@ pub(crate) fn grant(on_lease_loss: OnLeaseLoss, epoch: u64) -> Grant {
     }
 }
 
-/// Waits until it is so.
+/// Polls until `holds` returns true. Panics after [`TIMEOUT`], with `what` in the message.
 pub(crate) async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     let start = Instant::now();
     while !holds() {
-        assert!(start.elapsed() < PATIENCE, "never came true: {what}");
+        assert!(start.elapsed() < PATIENCE, "timed out waiting for: {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

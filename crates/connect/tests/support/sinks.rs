@@ -1,4 +1,4 @@
-//! What every sink test needs: databases, handles, a grant, a batch.
+//! Helpers shared by the sink tests: databases, handles, grants and batches.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ use tenure_core::{
 
 use super::world;
 
-/// One process's sinks.
+/// Creates the sink registry of one simulated process.
 pub(crate) fn sinks(name: &str) -> Sinks {
     Sinks::new(&format!("tenure/{name}"), world())
 }
@@ -38,7 +38,7 @@ pub(crate) fn grant(flow: &str, epoch: u64, holder: u128) -> Grant {
     Grant { flow, holder: Holder(holder), ..super::grant(OnLeaseLoss::RideThrough, epoch) }
 }
 
-/// Rows of whole numbers, one column each.
+/// Returns a batch with one single-column row for each integer.
 pub(crate) fn rows(numbers: impl IntoIterator<Item = i64>) -> Batch {
     let numbers: Vec<String> = numbers.into_iter().map(|n| n.to_string()).collect();
     Batch { rows: numbers.iter().map(|n| [Cell::Number(n)]).collect(), ..Batch::default() }
@@ -48,7 +48,7 @@ pub(crate) fn at(position: &str, batch: Batch) -> Batch {
     Batch { position: Some(Position(position.into())), ..batch }
 }
 
-/// Records that nobody can read.
+/// Returns a batch that contains only `count` rejected records.
 pub(crate) fn unreadable(count: usize) -> Batch {
     let rejected = Rejected { error: "bad".into(), raw: Bytes::from_static(b"x"), length: 1 };
     Batch { rejected: vec![rejected; count], ..Batch::default() }
@@ -80,40 +80,40 @@ pub(crate) fn open(sinks: &Sinks, spec: &Spec) -> Arc<dyn FlowSink> {
     sinks.handle(spec).unwrap()
 }
 
-/// Where flows write into a table `t`.
+/// A test database in which flows write to a table `t`.
 pub(crate) trait Database {
-    /// The sink of a flow's document: that table, with those columns.
+    /// Returns the `sink` section of a flow document for table `t` with the given columns.
     fn sink(&self, columns: Value) -> Value;
 
-    /// A flow's handle into that table with a column `n` of whole numbers.
+    /// Opens a flow's sink for table `t` with one integer column `n`.
     fn handle(&self, sinks: &Sinks, flow: &str) -> Arc<dyn FlowSink>;
 
-    /// What is in that column, in order.
+    /// Returns the values of column `n`, sorted.
     fn numbers(&self) -> Vec<i64>;
 
-    /// The names of all tables, in order.
+    /// Returns the names of all tables, sorted.
     fn tables(&self) -> Vec<String>;
 
-    /// What an operator does behind the sink's back, in the database's language.
+    /// Runs a statement in the database's own language directly, bypassing the sink, as an operator might.
     fn run(&self, sql: &str);
 
-    /// Removes `t` and the fences. True if the sink learns of that by an error.
+    /// Drops `t` and the fence table. Returns true if the sink's next operation fails because of that.
     fn drop_tables(&self) -> bool {
         self.run("DROP TABLE t; DROP TABLE tenure_flow_fence");
         true
     }
 
-    /// Stores the origin of the one fence as a number of `t`.
+    /// Inserts the origin of the only fence row into `t`, so that `numbers` can read it.
     fn store_origin(&self) {
         self.run("INSERT INTO t (n) SELECT origin FROM tenure_flow_fence");
     }
 
-    /// A sink whose rows cannot go into its table.
+    /// Returns a `sink` section whose rows cannot be written to its table.
     fn unfit(&self) -> Value {
         self.sink(json!({"missing": "/n"}))
     }
 
-    /// The same sink with another table.
+    /// Like `sink`, but for a different table.
     fn other_table(&self, table: &str, columns: Value) -> Value {
         let mut sink = self.sink(columns);
         let options =
@@ -123,17 +123,17 @@ pub(crate) trait Database {
     }
 }
 
-/// A handle with the grant that it was claimed under.
+/// A sink handle, and the grant that it was claimed with.
 pub(crate) type Claim = (Arc<dyn FlowSink>, Grant);
 
-/// The handle of the flow `f`, claimed by its first holder.
+/// Claims `handle` as the first holder of the flow `f`.
 pub(crate) async fn first_claim(handle: Arc<dyn FlowSink>) -> Claim {
     let grant = grant("f", 1, 1);
     handle.claim(&grant).await.unwrap();
     (handle, grant)
 }
 
-/// The handles of the flows `f0`, `f1`, ..., claimed together by their first holder.
+/// Opens handles for the flows `f0`, `f1` and so on, and claims them all concurrently as their first holder.
 pub(crate) async fn first_claims(database: &impl Database, sinks: &Sinks, flows: usize) -> Vec<Claim> {
     let names = (0..flows).map(|n| format!("f{n}"));
     let handles: Vec<_> = names.map(|name| (database.handle(sinks, &name), grant(&name, 1, 1))).collect();
@@ -141,7 +141,7 @@ pub(crate) async fn first_claims(database: &impl Database, sinks: &Sinks, flows:
     handles
 }
 
-/// The greatest token that claimed the flow `f`, as the sink tells it.
+/// Reads the fencing token of the flow `f` from the sink.
 pub(crate) async fn token_in(database: &dyn Database, sinks: &Sinks) -> Option<Token> {
     let id = FlowId::new("f").unwrap();
     let mut looked = sinks.look(vec![(id.clone(), spec("f", database.sink(json!({}))))]).await;

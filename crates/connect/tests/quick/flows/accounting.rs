@@ -1,7 +1,7 @@
-//! Every record is accounted for: received = stored + rejected + filtered + true repeats + in flight.
+//! Checks that every record is accounted for: received = stored + rejected + filtered + true duplicates + in flight.
 //!
-//! Each seed draws a flow, a feed, the borders of its chunks, and a series of attempts that end with a broken
-//! connection, a failed write or the death of the node. The real pipeline runs them against a model of the sink.
+//! Each seed generates a flow, a feed, the boundaries of its chunks, and a series of attempts that end with a broken
+//! connection, a failed write or a node crash. The real pipeline runs them against a model of the sink.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -32,25 +32,27 @@ enum Ending {
     Break,
     /// A write fails, perhaps after it was committed.
     FailedWrite,
-    /// The node dies, and the next attempt runs on another one.
+    /// The node crashes, and the next attempt runs on another node.
     Death,
 }
 
-/// One seed's run.
+/// The state of the run for one seed.
 struct Case {
     dice: Dice,
     spec: Arc<Spec>,
     feed: Feed,
     sink: ModelSink,
     node: MemoryBudget,
-    /// The messages before this one were sent in an attempt that wrote everything.
+    /// Index of the first unconfirmed message. All earlier messages were sent in an attempt that wrote everything it
+    /// read.
     confirmed: usize,
-    /// The record that never reaches the pipeline, although it counts as received.
+    /// Index of a message that is counted as received but withheld from the pipeline, to prove that the checks detect a
+    /// loss.
     stolen: Option<usize>,
     totals: Totals,
 }
 
-/// What became of the records of many runs.
+/// Record counts by outcome, summed over many runs.
 #[derive(Clone, Copy, Default, Debug)]
 struct Totals {
     received: u64,
@@ -81,7 +83,7 @@ impl Case {
         let (spec, grant) = (Arc::clone(&self.spec), grant(RideThrough, number));
         let position = self.sink.position(&grant.flow);
         let mut stage = Stage::on_node(spec, grant, Log::default(), self.sink.clone(), self.node.clone());
-        // Each stage has its own clock, and a node remembers when the previous attempt ended.
+        // Each stage has its own clock, so move it past the end of the previous attempt, which the node remembers.
         stage.clock.step(number * 100_000);
         let start = self.feed.resumes_at(position.as_ref().map(|it| &*it.0), self.confirmed, &mut self.dice);
         let mut end = self.feed.messages.len();
@@ -122,7 +124,7 @@ impl Case {
         Ok(())
     }
 
-    /// Sends messages while the sink answers and the clock moves at random.
+    /// Sends messages, and at random points completes a pending write or advances the clock.
     fn send(&mut self, stage: &mut Stage, messages: Range<usize>) {
         let texts = messages.filter(|at| Some(*at) != self.stolen).map(|at| self.feed.text(at).into_bytes());
         let mut acts = Vec::new();
@@ -147,7 +149,7 @@ impl Case {
         }
     }
 
-    /// True if everything that was read has been written.
+    /// Ends the attempt in the given way. Returns true if every record that was read has been written.
     fn end(&mut self, stage: &mut Stage, ending: Ending) -> bool {
         if ending == Ending::Death {
             self.node = MemoryBudget::default();
@@ -169,7 +171,7 @@ impl Case {
         true
     }
 
-    /// Checks record by record, so that errors cannot cancel each other out in the counters.
+    /// Checks each record individually, because errors could cancel each other out in the counters.
     fn audit(&self, received: &[&Record], before: &BTreeSet<u64>, rows: usize, filtered: u64) -> Result<(), String> {
         let (kept, stored) = (self.kept(), self.sink.rows());
         if let Some(lost) = received.iter().find(|it| it.kind != Kind::Filtered && !kept.contains(&it.id)) {
@@ -192,7 +194,7 @@ impl Case {
         }
     }
 
-    /// The records that the sink has, as rows or as rejected.
+    /// Returns the IDs of the records in the sink, whether stored as rows or as rejected records.
     fn kept(&self) -> BTreeSet<u64> {
         self.sink.rows().iter().chain(&self.sink.rejected()).map(|text| feed::id_in(text)).collect()
     }
@@ -214,6 +216,6 @@ fn every_record_is_accounted_for() {
 fn a_dropped_record_is_noticed() {
     let mut specs = HashMap::new();
     let noticed = (0..100).filter(|seed| Case::run(*seed, &mut specs, true, Totals::default()).is_err()).count();
-    // It goes unnoticed only if it was in flight when an attempt ended, and the upstream never sent it again.
+    // The loss is only missed if the record was in flight when an attempt ended and the upstream never sent it again.
     assert!(noticed >= 70, "noticed in {noticed} of 100 cases");
 }

@@ -1,4 +1,4 @@
-//! Whole attempts through the node's entry point: real sockets, a model of the fence.
+//! Tests complete attempts through `Connectors`, with real sockets and a model of the fence.
 
 use std::{
     collections::BTreeMap,
@@ -31,7 +31,7 @@ use super::{
 };
 use crate::support::{eventually, grant, spec, world};
 
-/// Every flow's sink is the same model.
+/// Gives every flow the same model sink.
 struct OneModel(ModelSink);
 
 impl SinkOpener for OneModel {
@@ -86,7 +86,7 @@ fn flow(address: &str, codec: &str) -> Arc<Spec> {
     ))
 }
 
-/// A reader that came, and where it wants to go on.
+/// Accepts a connection, and returns it with the position that its hello asks to resume from.
 async fn greeted(listener: &TcpListener) -> (TcpStream, String) {
     let (mut stream, _) = listener.accept().await.unwrap();
     let hello = line(&mut stream).await;
@@ -101,7 +101,7 @@ async fn an_attempt_claims_opens_reads_settles_and_stops() {
     let (mut stream, hello) = greeted(&listener).await;
     assert_eq!(hello, "");
     stream.write_all(b"{\"seq\":1}\n{\"seq\":2}\n{\"seq").await.unwrap();
-    eventually("both are settled", || first.gauge.settled.load(Ordering::Relaxed) == 2).await;
+    eventually("both records are committed", || first.gauge.settled.load(Ordering::Relaxed) == 2).await;
     first.stop.raise(Stop::Flush);
     assert_eq!(first.task.await.unwrap(), Exit::Stopped);
     let phases = [PipelinePhase::Claiming, PipelinePhase::Opening, PipelinePhase::Running, PipelinePhase::Stopping];
@@ -125,7 +125,7 @@ async fn a_line_of_ten_mebibytes_and_half_a_character_are_kept_aside() {
     let mut bytes = vec![b'x'; 10 << 20];
     bytes.extend_from_slice(b"\n{\"seq\":\"\xe2\x82\"}\nnot json\n\n{\"seq\":1}\n");
     stream.write_all(&bytes).await.unwrap();
-    eventually("the good record is settled", || attempt.gauge.settled.load(Ordering::Relaxed) == 1).await;
+    eventually("the good record is committed", || attempt.gauge.settled.load(Ordering::Relaxed) == 1).await;
     assert_eq!(attempt.gauge.rejected.load(Ordering::Relaxed), 3);
     assert_eq!(attempt.gauge.bytes.load(Ordering::Relaxed), bytes.len() as u64);
     assert_eq!(attempt.sink.rows(), ["1"]);
@@ -136,7 +136,7 @@ async fn a_line_of_ten_mebibytes_and_half_a_character_are_kept_aside() {
 #[tokio::test]
 async fn a_flood_is_held_back_while_the_sink_is_slow_and_lost_nothing_of() {
     const RECORDS: u64 = 300_000;
-    // Two windows at their widest, of records that are no longer than this, and what comes at once.
+    // The limit is two windows of maximum size, with records of at most 17 bytes, plus one read from the socket.
     let most = (2 * WIDEST * BATCH_RECORDS * 17 + 64 * 1024) as u64;
     let (listener, address) = listen().await;
     let sink = ModelSink::new(Log::default());
@@ -149,13 +149,13 @@ async fn a_flood_is_held_back_while_the_sink_is_slow_and_lost_nothing_of() {
         stream
     });
     while attempt.gauge.settled.load(Ordering::Relaxed) < RECORDS {
-        eventually("the next write waits", || attempt.sink.waiting() == 1).await;
+        eventually("the next write is pending", || attempt.sink.waiting() == 1).await;
         let settled = attempt.gauge.settled.load(Ordering::Relaxed);
         let done: u64 = (1..=settled).map(|seq| 10 + u64::from(seq.ilog10())).sum();
         let ahead = attempt.gauge.bytes.load(Ordering::Relaxed) - done;
-        assert!(ahead < most, "{ahead} bytes were read that nobody has settled");
+        assert!(ahead < most, "{ahead} bytes were read but not committed");
         assert!(attempt.sink.answer());
-        eventually("it is settled", || attempt.gauge.settled.load(Ordering::Relaxed) > settled).await;
+        eventually("the write is committed", || attempt.gauge.settled.load(Ordering::Relaxed) > settled).await;
     }
     let rows = attempt.sink.rows();
     assert!(rows.iter().map(|row| row.parse::<u64>().unwrap()).eq(1..=RECORDS));

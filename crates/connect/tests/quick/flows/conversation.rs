@@ -1,4 +1,4 @@
-//! What flows say to their upstreams besides a hello.
+//! Tests the messages that flows send to their upstreams: multi-step hellos, keepalives and replies.
 
 use std::{sync::Arc, time::Duration};
 
@@ -25,7 +25,7 @@ use super::{
 use crate::support::PATIENCE;
 
 async fn text(socket: &mut Accepted) -> String {
-    let message = timeout(PATIENCE, socket.next()).await.expect("something is said in time");
+    let message = timeout(PATIENCE, socket.next()).await.expect("the client sends a message in time");
     message.unwrap().unwrap().into_text().unwrap().to_string()
 }
 
@@ -140,12 +140,12 @@ async fn the_client_speaks_every_so_often_and_answers_what_it_is_asked() {
     } });
     let mut source = open(&sources(), &ws.to_string(), None).await.unwrap();
     let (got, _) = drain(&mut *source).await;
-    assert_eq!(String::from_utf8(got).unwrap(), r#"{"seq":1}|"#, "a question is no record");
+    assert_eq!(String::from_utf8(got).unwrap(), r#"{"seq":1}|"#, "a ping is not a record");
     let (alive, answer) = server.await.unwrap();
     assert_eq!((alive, answer.as_str()), ([r#"{"op":"ping"}"#; 2].map(str::to_owned), r#"{"pong":1712}"#));
 }
 
-/// Reads a request's head and answers it; gives the head.
+/// Reads a WebSocket upgrade request, accepts it with the extra headers `more`, and returns the request's headers.
 async fn answer(stream: &mut TcpStream, more: &str) -> String {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
@@ -155,7 +155,7 @@ async fn answer(stream: &mut TcpStream, more: &str) -> String {
     let key = head.lines().find_map(|line| line.strip_prefix("Sec-WebSocket-Key: ")).unwrap();
     let accept = tokio_tungstenite::tungstenite::handshake::derive_accept_key(key.as_bytes());
     let lines = format!("HTTP/1.1 101 OK\r\nupgrade: WebSocket\r\nsec-websocket-accept: {accept}\r\n{more}\r\n\r\n");
-    // A message may come with the answer.
+    // The first message may arrive in the same packet as the handshake response.
     stream.write_all(&[lines.as_bytes(), b"\x81\x02hi"].concat()).await.unwrap();
     head
 }
@@ -230,8 +230,8 @@ async fn a_secret_that_an_upstream_repeats_with_its_last_words_is_not_shown() {
     assert!(reason.detail.ends_with("(1008 {Authorization} is used elsewhere)"), "{reason}");
 }
 
-/// A certificate that vouches for itself, and the files with it and its key. The server's is an authority's too, as
-/// `openssl req -x509` makes it.
+/// Creates a self-signed certificate and its key, and writes both to files. The server's certificate is also a CA
+/// certificate, as `openssl req -x509` would create it.
 fn own(directory: &std::path::Path, name: &str) -> (CertificateDer<'static>, PrivateKeyDer<'static>, [String; 2]) {
     let key = KeyPair::generate().unwrap();
     let mut params = CertificateParams::new(vec![name.to_owned()]).unwrap();

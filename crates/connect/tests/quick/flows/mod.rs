@@ -1,4 +1,4 @@
-//! One flow's body: its transcripts, its sources, and whole attempts with real sockets and files.
+//! Tests of a single flow: pipeline transcripts, sources, and complete attempts with real sockets and files.
 
 mod accounting;
 mod connectors;

@@ -1,4 +1,4 @@
-//! A sink that models the fence, and the log of what happened around it.
+//! An in-memory model of a fenced sink, and a log of the events in a test.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -18,7 +18,7 @@ use tenure_core::{
 };
 use tokio::sync::oneshot;
 
-/// What happened, in order.
+/// The events of a test, in order.
 #[derive(Clone, Default)]
 pub(crate) struct Log(Arc<Mutex<Vec<String>>>);
 
@@ -27,7 +27,7 @@ impl Log {
         self.0.lock().unwrap().push(line.into());
     }
 
-    /// Everything since the last call.
+    /// Returns the events logged since the last call.
     pub(crate) fn take(&self) -> Vec<String> {
         std::mem::take(&mut self.0.lock().unwrap())
     }
@@ -43,7 +43,7 @@ struct Model {
     fences: BTreeMap<FlowId, Fence>,
     rows: Vec<String>,
     rejected: Vec<String>,
-    /// True if writes wait for [`ModelSink::answer`].
+    /// Whether writes stay pending until the test calls [`ModelSink::reply`].
     held: bool,
     waiting: VecDeque<Waiting>,
     claims_fail: bool,
@@ -82,12 +82,12 @@ impl ModelSink {
         self.0.lock().unwrap().rows.clone()
     }
 
-    /// The text of each rejected record.
+    /// Returns the text of each rejected record.
     pub(crate) fn rejected(&self) -> Vec<String> {
         self.0.lock().unwrap().rejected.clone()
     }
 
-    /// Forgets the writes that wait, as if their node had died.
+    /// Discards the pending writes, as if their node had crashed.
     pub(crate) fn drop_waiting(&self) {
         self.0.lock().unwrap().waiting.clear();
     }
@@ -100,18 +100,18 @@ impl ModelSink {
         self.0.lock().unwrap().waiting.len()
     }
 
-    /// Carries out the oldest write that waits, and answers it. False if nobody listens any more.
+    /// Applies the oldest pending write and sends its result. Returns false if the writer is no longer waiting for it.
     pub(crate) fn answer(&self) -> bool {
         let mut model = self.0.lock().unwrap();
-        let write = model.waiting.pop_front().expect("a write waits");
+        let write = model.waiting.pop_front().expect("a write is pending");
         let written = model.write(&write.flow, write.token, write.seq, write.batch);
         write.answer.send(written).is_ok()
     }
 
-    /// Answers the oldest write with a failure, after or without carrying it out.
+    /// Reports the oldest pending write as failed. If `carried_out` is true, the write is applied first.
     pub(crate) fn fail(&self, carried_out: bool) {
         let mut model = self.0.lock().unwrap();
-        let write = model.waiting.pop_front().expect("a write waits");
+        let write = model.waiting.pop_front().expect("a write is pending");
         if carried_out {
             model.write(&write.flow, write.token, write.seq, write.batch);
         }
@@ -119,10 +119,10 @@ impl ModelSink {
         assert!(write.answer.send(Written::Failed(reason)).is_ok());
     }
 
-    /// Somebody else claims.
+    /// Simulates a claim of the flow's fence by another holder.
     pub(crate) fn claimed_by_another(&self, flow: &FlowId, token: Token) {
         let mut model = self.0.lock().unwrap();
-        let fence = model.fences.get_mut(flow).expect("claimed before");
+        let fence = model.fences.get_mut(flow).expect("the fence was claimed");
         (fence.token, fence.holder) = (token, Holder(999));
     }
 }
@@ -151,11 +151,11 @@ impl Model {
     }
 
     fn write(&mut self, flow: &FlowId, token: Token, seq: u64, batch: Batch) -> Written {
-        let fence = self.fences.get_mut(flow).expect("claimed before");
+        let fence = self.fences.get_mut(flow).expect("the fence was claimed");
         if fence.token != token {
             return Written::Fenced { by: fence.token };
         }
-        assert_eq!(seq, fence.seq + 1, "numbers have no gap");
+        assert_eq!(seq, fence.seq + 1, "sequence numbers have no gaps");
         fence.seq = seq;
         fence.position = batch.position.or(fence.position.take());
         self.rows.extend(batch.rows.iter().map(shown));
@@ -201,6 +201,6 @@ impl FlowSink for ModelSink {
         }
         let (answer, told) = oneshot::channel();
         model.waiting.push_back(Waiting { flow, token, seq, batch, answer });
-        Box::pin(async move { told.await.expect("the model answers") })
+        Box::pin(async move { told.await.expect("the model sends a result") })
     }
 }

@@ -1,4 +1,4 @@
-//! Transcripts of one flow's body, stepped by hand.
+//! Transcript tests of one flow's pipeline, which the tests drive step by step.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -92,7 +92,11 @@ fn while_one_batch_is_written_the_next_one_grows() {
         assert_eq!(stage.run(), None);
     }
     assert_eq!(stage.log.take().last().unwrap(), "write 1: 1 -> 1", "one write at a time");
-    assert_eq!(stage.gauge.settled.load(Ordering::Relaxed), 0, "nothing is settled before the sink says so");
+    assert_eq!(
+        stage.gauge.settled.load(Ordering::Relaxed),
+        0,
+        "nothing counts as committed before the sink confirms it"
+    );
     assert!(stage.sink.answer());
     assert_eq!(stage.run(), None);
     assert_eq!(stage.log.take(), ["write 2: 2 3 4 -> 4"]);
@@ -109,7 +113,7 @@ fn a_full_window_leaves_the_source_alone() {
     assert_eq!(stage.run(), None);
     assert_eq!(stage.script.unread(), 1, "the second chunk waits");
     while stage.sink.waiting() > 0 {
-        // Neither quick nor slow: the window stays as it is.
+        // A 200 ms write is neither fast nor slow, so the window keeps its size.
         stage.clock.step(200);
         assert!(stage.sink.answer());
         assert_eq!(stage.run(), None);
@@ -135,7 +139,7 @@ fn a_feed_that_asks_questions_is_read_ahead_of_its_sink() {
     while stage.script.unread() > 0 {
         let unread = stage.script.unread();
         assert_eq!(stage.run(), None);
-        assert!(stage.script.unread() < unread, "{unread} chunks wait for the sink, and questions may be in them");
+        assert!(stage.script.unread() < unread, "{unread} chunks are waiting for the sink, and may contain pings");
     }
     while stage.sink.waiting() > 0 {
         assert!(stage.sink.answer());
@@ -157,11 +161,11 @@ fn a_feed_that_is_silent_for_too_long_is_left() {
     for _ in 0..3 {
         stage.clock.step(40_000);
         stage.script.sends(&records([2]));
-        assert_eq!(stage.run(), None, "it speaks now and then");
+        assert_eq!(stage.run(), None, "a feed that sends now and then stays connected");
     }
     stage.clock.step(60_000);
     assert_eq!(code(stage.run()), Code::Quiet);
-    assert!(stage.script.was_told(), "its other end learns that this is the end");
+    assert!(stage.script.was_told(), "the source is closed gracefully");
 }
 
 #[test]
@@ -205,14 +209,14 @@ fn a_flush_settles_what_was_read_and_reads_no_further() {
     stage.stop.raise(Stop::Flush);
     stage.script.sends("3}\n");
     assert_eq!(stage.run(), None);
-    assert!(!stage.script.is_open(), "the feed is let go at once");
+    assert!(!stage.script.is_open(), "the source is closed at once");
     assert_eq!(stage.gauge.phase(), PipelinePhase::Stopping);
     assert!(stage.sink.answer());
     assert_eq!(stage.run(), None);
     assert!(stage.sink.answer());
     assert_eq!(stage.run(), Some(Exit::Stopped));
     assert_eq!(stage.sink.rows(), ["1", "2"]);
-    assert_eq!(stage.gauge.unfinished.load(Ordering::Relaxed), 7, "half a record is no record");
+    assert_eq!(stage.gauge.unfinished.load(Ordering::Relaxed), 7, "a partial record is not stored");
 }
 
 #[test]
@@ -240,7 +244,7 @@ fn a_strict_flow_that_is_dropped_waits_for_nobody() {
     assert_eq!(stage.run(), None);
     stage.stop.raise(Stop::Drop);
     assert_eq!(stage.run(), Some(Exit::Stopped));
-    assert!(!stage.sink.answer(), "nobody listens to the answer");
+    assert!(!stage.sink.answer(), "the pipeline no longer waits for the result");
 }
 
 #[test]
@@ -425,7 +429,7 @@ fn bytes_and_the_time_of_the_last_record_are_shown() {
     stage.script.sends("eq\":");
     assert_eq!(stage.run(), None);
     assert_eq!(stage.gauge.bytes.load(Ordering::Relaxed), 17);
-    assert_eq!(stage.gauge.last_record.load(Ordering::Relaxed), 40, "half a record is none");
+    assert_eq!(stage.gauge.last_record.load(Ordering::Relaxed), 40, "a partial record does not count");
 }
 
 #[test]
@@ -447,7 +451,7 @@ fn without_positions_every_record_is_stored_and_no_position_is() {
     assert_eq!(stage.log.take().last().unwrap(), "write 1: a b -> -");
 }
 
-/// A feed that resumes after (or, inclusively, at) the position that it is asked for.
+/// Scripts a feed that sends the records `from..=upto` in chunks of random size and then disconnects.
 fn feed(script: &Script, from: u64, upto: u64, dice: &mut Dice) {
     let text = records(from..=upto);
     let mut rest = text.as_bytes();
@@ -459,7 +463,8 @@ fn feed(script: &Script, from: u64, upto: u64, dice: &mut Dice) {
     script.then(Does::Breaks);
 }
 
-/// Attempt after attempt over one sink that fails in every way, until the feed's end is stored.
+/// Runs attempts against one sink, with random stops, failures and takeovers, until the feed's last record is stored.
+/// Returns the stored rows.
 fn through_thick_and_thin(seed: u64, order: &str) -> Vec<String> {
     const LAST: u64 = 60;
     let (log, mut dice) = (Log::default(), Dice::from_seed(seed));

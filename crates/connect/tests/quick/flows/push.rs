@@ -1,4 +1,4 @@
-//! The `http` sink before a receiver that never answers, with time stepped by hand.
+//! Tests the `http` sink against a receiver that never responds, with a manually advanced clock.
 
 use std::{future::pending, sync::Arc};
 

@@ -1,4 +1,4 @@
-//! Sources against real sockets and real commands.
+//! Tests sources against real sockets and real commands.
 
 use std::{
     future::poll_fn,
@@ -47,7 +47,8 @@ pub(crate) async fn open(sources: &Sources, source: &str, position: Option<&str>
     sources.open(&flow(source), position.as_ref()).await
 }
 
-/// What a source gives until it ends: its bytes, with `|` at the end of a message, and why it ended.
+/// Reads a source until it ends. Returns its bytes, with `|` marking the end of each message, and the reason why it
+/// ended.
 pub(crate) async fn drain(source: &mut dyn Source) -> (Vec<u8>, Reason) {
     let mut got = Vec::new();
     loop {
@@ -64,7 +65,7 @@ pub(crate) async fn next(source: &mut dyn Source, got: &mut Vec<u8>) -> Result<(
             got.extend((chunk.end == End::Record).then_some(b'|'));
         })
     });
-    timeout(PATIENCE, read).await.expect("the feed says something in time")
+    timeout(PATIENCE, read).await.expect("the feed sends something in time")
 }
 
 // TCP
@@ -103,7 +104,10 @@ async fn a_feed_that_says_nothing_keeps_nobody_busy_and_loses_nothing() {
     let (mut stream, _) = listener.accept().await.unwrap();
     let mut got = Vec::new();
     let quiet = poll_fn(|cx| source.poll_next(cx, &mut |_| panic!("nothing was sent")));
-    assert!(timeout(Duration::from_millis(30), quiet).await.is_err(), "it waits, and giving up waiting is harmless");
+    assert!(
+        timeout(Duration::from_millis(30), quiet).await.is_err(),
+        "the read stays pending, and cancelling it loses nothing"
+    );
     stream.write_all(b"at last\n").await.unwrap();
     next(&mut *source, &mut got).await.unwrap();
     assert_eq!(got, b"at last\n");
@@ -129,7 +133,7 @@ struct Authority {
 }
 
 impl Authority {
-    /// An authority of its own, its certificate in a file, and a server of that name.
+    /// Creates a new CA, writes its certificate to a file, and sets up a TLS acceptor with a certificate for `name`.
     fn for_server(name: &str) -> Authority {
         let mut ca = rcgen::CertificateParams::new(Vec::new()).unwrap();
         ca.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
@@ -352,7 +356,7 @@ pub(crate) async fn start(sources: &Sources) -> Box<dyn Source> {
 async fn a_commands_output_is_the_feed_and_its_input_carries_the_hello() {
     let mut source = start(&listed("read hello; echo \"got $hello\"")).await;
     let (got, reason) = drain(&mut *source).await;
-    assert_eq!(got, b"got FROM 7\n|", "it ended well, so its last record is whole");
+    assert_eq!(got, b"got FROM 7\n|", "the command succeeded, so its last record is complete");
     assert_eq!(reason.code, Code::SourceClosed, "{reason}");
 }
 
@@ -370,7 +374,7 @@ async fn a_command_that_complains_without_end_is_not_blocked() {
     let mut source = start(&listed("head -c 1000000 /dev/zero | tr '\\0' x >&2; echo done; exit 1")).await;
     let (got, reason) = drain(&mut *source).await;
     assert_eq!(got, b"done\n");
-    assert!(reason.detail.len() < 2000, "only the last words are kept");
+    assert!(reason.detail.len() < 2000, "only the end of stderr is kept");
 }
 
 #[tokio::test]
@@ -386,14 +390,17 @@ async fn only_listed_commands_run() {
 
 #[tokio::test]
 async fn a_command_sees_little_of_the_nodes_environment() {
-    assert!(std::env::vars().any(|(name, _)| name.starts_with("CARGO_")), "there is something to hide");
+    assert!(
+        std::env::vars().any(|(name, _)| name.starts_with("CARGO_")),
+        "the test's environment has variables that must be hidden"
+    );
     let (got, _) = drain(&mut *start(&listed("env")).await).await;
     let got = String::from_utf8(got).unwrap();
     assert!(got.contains("PATH=") && !got.contains("CARGO_"), "{got}");
 }
 
 fn alive(process: &str) -> bool {
-    // A zombie is dead; its parent has only not looked yet.
+    // A zombie process is dead, although its parent has not reaped it yet.
     let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();
     stat.rsplit_once(") ").is_some_and(|(_, state)| !state.starts_with('Z'))
 }
@@ -404,17 +411,19 @@ async fn a_command_is_asked_to_end_before_it_is_killed() {
     let lock = directory.path().join("lock");
     let script =
         format!("touch {lock:?}; trap 'sleep 0.3; rm {lock:?}; exit' TERM; echo on; while :; do sleep 0.01; done");
-    // Alone, and behind others of its group, which end at once.
+    // Run the script alone, and also in a pipeline whose other processes exit at once.
     for script in [format!("({script}) | cat"), script] {
         let mut source = start(&listed(&script)).await;
         next(&mut *source, &mut Vec::new()).await.unwrap();
         assert!(lock.exists());
-        timeout(PATIENCE, poll_fn(|cx| source.poll_close(cx))).await.expect("it ends");
+        timeout(PATIENCE, poll_fn(|cx| source.poll_close(cx))).await.expect("the command exits");
         assert!(!lock.exists(), "{script}");
     }
     let mut deaf = start(&listed("trap '' TERM; echo on; while :; do sleep 0.01; done")).await;
     next(&mut *deaf, &mut Vec::new()).await.unwrap();
-    timeout(PATIENCE, poll_fn(|cx| deaf.poll_close(cx))).await.expect("it is not waited for without end");
+    timeout(PATIENCE, poll_fn(|cx| deaf.poll_close(cx)))
+        .await
+        .expect("closing does not wait forever for a command that ignores SIGTERM");
 }
 
 #[tokio::test]
@@ -427,10 +436,10 @@ async fn nothing_that_a_command_started_outlives_its_flow() {
     let processes = String::from_utf8(got).unwrap();
     assert!(processes.lines().all(alive));
     drop(source);
-    eventually("both are gone", || !processes.lines().any(alive)).await;
+    eventually("both processes have exited", || !processes.lines().any(alive)).await;
 }
 
-/// Not a test of its own: the process that the next one kills.
+/// This is not a real test. It is the child process that the next test starts and kills.
 #[tokio::test]
 #[ignore = "runs for ever; started by a_command_dies_with_a_node_that_is_killed"]
 async fn a_node_with_a_command() {

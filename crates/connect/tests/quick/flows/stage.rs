@@ -1,5 +1,5 @@
-//! A stage for one pipeline: a feed that follows a script, a clock stepped by hand, a sink that
-//! models the fence, and no runtime.
+//! A test harness for one pipeline, with a scripted feed, a manual clock and a model of a fenced sink. It needs no
+//! async runtime.
 
 use std::{
     collections::VecDeque,
@@ -31,7 +31,7 @@ use tokio::sync::oneshot;
 use super::model::{Log, ModelSink};
 use crate::support::spec;
 
-/// A clock that stands still until it is stepped.
+/// A clock that only advances when the test steps it.
 #[derive(Default)]
 pub(crate) struct Clock(AtomicU64, Mutex<Vec<(u64, oneshot::Sender<()>)>>);
 
@@ -59,7 +59,7 @@ impl World for Clock {
     }
 }
 
-/// One thing that a scripted feed does.
+/// One action of a scripted feed.
 pub(crate) enum Does {
     Sends(Vec<u8>),
     SendsMessage(Vec<u8>),
@@ -67,7 +67,7 @@ pub(crate) enum Does {
     Panics,
 }
 
-/// A feed that does what it is told, when it is told.
+/// A feed that performs the actions that the test queues, as they are queued.
 #[derive(Clone, Default)]
 pub(crate) struct Script(Arc<Mutex<Acts>>);
 
@@ -76,9 +76,9 @@ struct Acts {
     coming: VecDeque<Does>,
     reader: Option<Waker>,
     open: bool,
-    /// Its other end asks questions in the data.
+    /// Whether the upstream sends pings among its data and waits for replies.
     asks: bool,
-    /// It was told that nobody reads it any more.
+    /// Whether the pipeline closed the source gracefully, through `poll_close`.
     told: bool,
 }
 
@@ -103,7 +103,7 @@ impl Script {
         self.0.lock().unwrap().told
     }
 
-    /// How many chunks nobody has read yet.
+    /// Returns the number of queued chunks that have not been read yet.
     pub(crate) fn unread(&self) -> usize {
         self.0.lock().unwrap().coming.len()
     }
@@ -129,7 +129,7 @@ impl Source for Playing {
             Does::Sends(bytes) => take(Chunk { bytes: &bytes, end: End::Open }),
             Does::SendsMessage(bytes) => take(Chunk { bytes: &bytes, end: End::Record }),
             Does::Breaks => return Poll::Ready(Err(Reason::new(Code::SourceClosed, "it broke"))),
-            Does::Panics => panic!("a connector of no good"),
+            Does::Panics => panic!("scripted panic in a connector"),
         }
         Poll::Ready(Ok(()))
     }
@@ -150,7 +150,7 @@ impl Drop for Playing {
     }
 }
 
-/// Opens the scripted feed, or never does.
+/// Opens the scripted feed, or hangs forever if `never` is set.
 pub(crate) struct Opens {
     pub(crate) log: Log,
     pub(crate) script: Script,
@@ -169,7 +169,7 @@ impl Opener for Opens {
     }
 }
 
-/// A flow with positions, whose feed resumes as `order` says.
+/// Returns a flow with positions, whose `codec.position.order` is `order`.
 pub(crate) fn positioned(order: &str) -> Arc<Spec> {
     spec(&format!(
         r#"{{"id": "f", "source": {{"tcp": {{"address": "feed:1"}}}},
@@ -186,7 +186,7 @@ impl Wake for Bell {
     }
 }
 
-/// One pipeline and everything around it.
+/// One pipeline, together with its test doubles.
 pub(crate) struct Stage {
     pub(crate) log: Log,
     pub(crate) clock: Arc<Clock>,
@@ -211,7 +211,8 @@ impl Stage {
         Stage::on_node(spec, grant, log, sink, MemoryBudget::default())
     }
 
-    /// Attempts that share `memory` run on the same node.
+    /// Creates a stage with the given memory budget. Attempts that share a budget behave as if they ran on the same
+    /// node.
     pub(crate) fn on_node(spec: Arc<Spec>, grant: Grant, log: Log, sink: ModelSink, memory: MemoryBudget) -> Stage {
         let script = Script::default();
         let opens = Arc::new(Opens { log: log.clone(), script: script.clone(), never: AtomicBool::new(false) });
@@ -233,11 +234,11 @@ impl Stage {
         Stage { log, clock, sink, script, opens, stop, gauge, grant, bell, body: Some(body) }
     }
 
-    /// Runs until nothing more happens by itself; its exit, if it has ended.
+    /// Polls the pipeline until it is idle. Returns its exit if it has finished.
     pub(crate) fn run(&mut self) -> Option<Exit> {
         let waker = Waker::from(self.bell.clone());
         while self.bell.0.swap(false, Ordering::SeqCst) {
-            let body = self.body.as_mut().expect("it has not ended yet");
+            let body = self.body.as_mut().expect("the pipeline has not exited yet");
             if let Poll::Ready(exit) = body.as_mut().poll(&mut Context::from_waker(&waker)) {
                 self.body = None;
                 return Some(exit);

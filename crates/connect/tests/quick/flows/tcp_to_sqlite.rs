@@ -1,4 +1,4 @@
-//! The main job on one machine: a feed with positions, a database, and holders that come and go.
+//! End-to-end tests on one machine: a TCP feed with positions is written to SQLite while the flow's holder changes.
 
 use std::{
     path::Path,
@@ -34,7 +34,7 @@ use tokio::{io::AsyncWriteExt, net::TcpStream, task::JoinHandle};
 use super::upstream::{line, listen};
 use crate::support::{self, PATIENCE, eventually, spec, world};
 
-/// A feed of numbered records, 1 to `last`, from whatever position a reader asks for.
+/// A feed of records numbered 1 to `last`, which starts at the position that each reader requests.
 struct Feed {
     address: String,
     readers: Arc<AtomicU64>,
@@ -65,7 +65,7 @@ impl Feed {
     }
 }
 
-/// Sends the record of the position again, as feeds do that resume inclusively.
+/// Serves one reader. The record at the requested position is sent again, as in feeds that resume inclusively.
 async fn serve(mut stream: TcpStream, last: u64, pause: Duration) -> std::io::Result<()> {
     let hello = line(&mut stream).await;
     let from = hello.trim_end_matches('\n').strip_prefix("FROM ").unwrap().parse().unwrap_or(1);
@@ -75,7 +75,7 @@ async fn serve(mut stream: TcpStream, last: u64, pause: Duration) -> std::io::Re
             tokio::time::sleep(pause).await;
         }
     }
-    // An open connection that says nothing more.
+    // Keep the connection open without sending anything more.
     std::future::pending().await
 }
 
@@ -113,14 +113,14 @@ impl Attempt {
         self.gauge.settled.load(Ordering::Relaxed)
     }
 
-    /// As a killed process goes: at any point, without a word.
+    /// Aborts the attempt at an arbitrary point and without cleanup, as if its process had been killed.
     async fn kill(self) {
         self.task.abort();
         let _ended = self.task.await;
     }
 }
 
-/// A grant whose session outlives the test.
+/// Returns a grant whose session stays valid for the whole test.
 fn grant(on_lease_loss: OnLeaseLoss, epoch: u64) -> Grant {
     let grant = support::grant(on_lease_loss, epoch);
     grant.validity.set(world().now().after(PATIENCE));
@@ -151,12 +151,15 @@ async fn holders_that_are_killed_at_any_point_lose_and_double_nothing() {
         let node = Node::new(&format!("n{epoch}"));
         let attempt = node.start(&flow, grant(RideThrough, epoch));
         let enough = 1 + dice.below(1500);
-        eventually("it settles something", || attempt.settled() >= enough || stored(&file).len() as u64 == LAST).await;
+        eventually("the attempt commits some rows", || {
+            attempt.settled() >= enough || stored(&file).len() as u64 == LAST
+        })
+        .await;
         attempt.kill().await;
     }
     let node = Node::new("last");
     let attempt = node.start(&flow, grant(RideThrough, 13));
-    eventually("all is stored", || fence_or_none(&file).as_deref() == Some("20000")).await;
+    eventually("all records are stored", || fence_or_none(&file).as_deref() == Some("20000")).await;
     attempt.stop.raise(Stop::Flush);
     assert_eq!(attempt.task.await.unwrap(), Exit::Stopped);
     assert!(stored(&file).into_iter().eq(1..=LAST), "in order, once each");
@@ -175,10 +178,10 @@ async fn a_holder_that_was_replaced_enters_nothing_more() {
     let flow = feed.flow(&file, "increasing");
     let (old, new) = (Node::new("old"), Node::new("new"));
     let stale = old.start(&flow, grant(RideThrough, 1));
-    eventually("the old holder settles", || stale.settled() > 100).await;
+    eventually("the old holder commits rows", || stale.settled() > 100).await;
     let fresh = new.start(&flow, grant(RideThrough, 2));
     assert_eq!(stale.task.await.unwrap(), Exit::Fenced { by: Token::first(1, 2) });
-    eventually("the new holder settles", || fresh.settled() > 1000).await;
+    eventually("the new holder commits rows", || fresh.settled() > 1000).await;
     let again = old.start(&flow, grant(RideThrough, 1));
     assert_eq!(again.task.await.unwrap(), Exit::Regressed { stored: Token::first(1, 2) });
     fresh.stop.raise(Stop::Flush);
@@ -197,11 +200,11 @@ async fn closing_a_flow_stops_its_rows_whoever_still_runs_it() {
     let flow = feed.flow(&file, "opaque");
     let (holder, closer) = (Node::new("holder"), Node::new("closer"));
     let attempt = holder.start(&flow, grant(RideThrough, 1));
-    eventually("it settles", || attempt.settled() > 100).await;
+    eventually("the attempt commits rows", || attempt.settled() > 100).await;
     closer.connectors.close(grant(RideThrough, 2), flow.clone()).await.unwrap();
     let rows = stored(&file).len();
     assert_eq!(attempt.task.await.unwrap(), Exit::Fenced { by: Token::first(1, 2) });
-    assert_eq!(stored(&file).len(), rows, "not one row after the close was answered");
+    assert_eq!(stored(&file).len(), rows, "no row is written after `close` returns");
     let id = flow.id.clone();
     let looked = closer.connectors.look(vec![(id.clone(), flow)]).await;
     assert_eq!(looked[&id], Ok(Some(Token::first(1, 2))));
@@ -215,7 +218,7 @@ async fn a_strict_flow_writes_nothing_once_its_session_may_have_expired() {
     let node = Node::new("n1");
     let grant = grant(Strict, 1);
     let attempt = node.start(&feed.flow(&file, "opaque"), grant.clone());
-    eventually("it settles", || attempt.settled() > 100).await;
+    eventually("the attempt commits rows", || attempt.settled() > 100).await;
     grant.validity.set(world().now());
     let exit = attempt.task.await.unwrap();
     assert!(matches!(&exit, Exit::Failed(Reason { code: Code::LeaseDoubtful, .. })), "{exit:?}");

@@ -1,4 +1,4 @@
-//! What is in a column after a value came for it.
+//! Tests how values are stored in SQLite columns of each declared type.
 
 use rusqlite::types::Value as Stored;
 use serde_json::json;
@@ -10,13 +10,13 @@ use tenure_core::flow::reason::Code;
 
 use super::File;
 
-/// What is promised for a value in a column.
+/// How a column of a given type is guaranteed to store a value.
 enum Promise {
-    /// It is there as text, spelled as it came.
+    /// The value is stored as text, exactly as it was received.
     Spelled,
-    /// It is what SQLite makes of the same text in the same column.
+    /// The value is stored as SQLite would store the same text in a column of the same type.
     AsSqlite,
-    /// It is as it came, and a number is one if no digit is lost by that.
+    /// The value keeps its JSON type. A number is stored as a number only if that loses no digits.
     Exact,
 }
 use Promise::{AsSqlite, Exact, Spelled};
@@ -42,7 +42,7 @@ const COLUMNS: [(&str, Promise); 16] = [
     ("any", Exact),
 ];
 
-/// A column of a flow's document; without a type if there is none.
+/// Returns a column definition for a flow document. An empty `kind` gives a column without a type.
 fn column(kind: &str) -> serde_json::Value {
     if kind.is_empty() { json!("/x") } else { json!({"at": "/x", "type": kind}) }
 }
@@ -55,7 +55,7 @@ async fn values_arrive_as_they_came() {
     let (sink, g) = first_claim(open(&sinks("a"), &spec("f", file.sink(columns.into())))).await;
     let real = |n: f64| Some(Stored::Real(n));
     let whole = |n: i64| Some(Stored::Integer(n));
-    // None: as text.
+    // Each value is paired with what an untyped column should store. `None` means that it is stored as text.
     let values = [
         (Cell::Text("0012"), None),
         (Cell::Text("1e5"), None),
@@ -106,7 +106,11 @@ async fn a_text_that_the_users_own_column_would_change_stops_its_flow_and_no_oth
         rows: [[Cell::Text("2026-07-01"), Cell::Text("a")], [Cell::Null, Cell::Text(zip)]].into_iter().collect(),
         ..Batch::default()
     };
-    assert_eq!(write(&sink, &g, 1, zip("12")).await, settled(2, 0), "which reads as it came");
+    assert_eq!(
+        write(&sink, &g, 1, zip("12")).await,
+        settled(2, 0),
+        "12 is stored as a number, but reads back unchanged"
+    );
 
     let beside = futures_util::future::join_all(others.iter().map(|(sink, g)| write(sink, g, 1, rows(0..1))));
     let (stopped, beside) = tokio::join!(write(&sink, &g, 2, zip("0012")), beside);
@@ -115,7 +119,7 @@ async fn a_text_that_the_users_own_column_would_change_stops_its_flow_and_no_oth
     assert!(reason.detail.contains("column zip") && reason.detail.contains("type text"), "{reason}");
     assert!(beside.iter().all(|written| *written == settled(1, 0)), "{beside:?}");
 
-    // The flow goes on where it was once the table is mended, even by hand and under its eyes.
+    // Once the table is fixed, even by hand while the flow is running, the flow continues where it stopped.
     let mended = "ALTER TABLE t RENAME TO old; CREATE TABLE t (zip TEXT, at DATETIME, n);
                   INSERT INTO t SELECT * FROM old; DROP TABLE old";
     file.connect().execute_batch(mended).unwrap();

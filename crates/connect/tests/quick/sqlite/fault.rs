@@ -1,4 +1,4 @@
-//! Rows that cannot be stored: whose fault it is, and who suffers for it.
+//! Tests rows that SQLite cannot store: whether the row or the table is at fault, and which flows are affected.
 
 use serde_json::json;
 use tenure_connect::{
@@ -25,7 +25,7 @@ async fn a_row_that_breaks_a_rule_is_kept_aside_whatever_the_rule_is() {
              CREATE TABLE t (n REFERENCES parent)",
             "FOREIGN KEY constraint failed",
         ),
-        // Which SQLite looks at when the transaction is committed.
+        // SQLite only checks a deferred constraint when the transaction commits.
         (
             "CREATE TABLE parent (n PRIMARY KEY); INSERT INTO parent VALUES (12), (14);
              CREATE TABLE t (n REFERENCES parent DEFERRABLE INITIALLY DEFERRED)",
@@ -36,7 +36,7 @@ async fn a_row_that_breaks_a_rule_is_kept_aside_whatever_the_rule_is() {
              BEGIN SELECT RAISE(ABORT, 'not thirteen'); END",
             "not thirteen",
         ),
-        // Which ends the whole transaction, for everybody in it.
+        // `ROLLBACK` aborts the whole transaction, including the writes of other flows.
         (
             "CREATE TABLE t (n); CREATE TRIGGER no BEFORE INSERT ON t WHEN new.n = 13
              BEGIN SELECT RAISE(ROLLBACK, 'not thirteen'); END",
@@ -50,7 +50,7 @@ async fn a_row_that_breaks_a_rule_is_kept_aside_whatever_the_rule_is() {
         let sinks = sinks("a");
         let handles = first_claims(&file, &sinks, 3).await;
         let all = handles.iter().zip([rows(12..15), rows([12]), rows([14])]);
-        // Of a unique column nobody else may have the number.
+        // With a unique column the other flows write no rows, because their values would be duplicates too.
         let unique = create.contains("UNIQUE");
         let all = all.map(|((sink, g), batch)| {
             write(sink, g, 1, if unique && batch.rows.len() == 1 { rows([]) } else { batch })
@@ -80,7 +80,7 @@ async fn a_table_that_is_broken_stops_its_flows_and_loses_nothing() {
     assert_eq!(reason.code, Code::SinkRefuses);
     assert!(reason.detail.contains("no such table: main.log"), "{reason}");
     assert_eq!(written, settled(3, 0));
-    assert_eq!(sink.claim(&g).await, claimed(0, None), "it goes on from where it was");
+    assert_eq!(sink.claim(&g).await, claimed(0, None), "the flow continues where it stopped");
     file.run("CREATE TABLE log (n)");
     assert_eq!(write(&sink, &g, 1, rows(0..3)).await, settled(3, 0));
     assert_eq!(file.numbers(), [0, 1, 2]);
@@ -107,7 +107,7 @@ async fn a_table_that_refuses_record_after_record_stops_its_flow() {
         assert_eq!(write(&sink, &g, seq, rows([seq as i64])).await, settled(0, 1));
     }
     for _ in 0..2 {
-        // Another attempt knows what came before it.
+        // The count of rejections carries over to a new attempt.
         let sink = file.handle(&sinks, "f");
         let Written::Failed(reason) = write(&sink, &g, 100, rows([100])).await else { panic!() };
         assert!(reason.detail.contains("refuses record after record, 100 by now"), "{reason}");

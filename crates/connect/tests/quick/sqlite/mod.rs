@@ -1,4 +1,4 @@
-//! The SQLite sink on real files.
+//! Tests the SQLite sink with real files.
 
 mod column;
 mod fault;
@@ -28,7 +28,7 @@ use crate::support::{
 
 crate::fence_contract!(super::File::new());
 
-/// A database file of one test.
+/// A temporary database file for one test.
 pub(crate) struct File {
     dir: tempfile::TempDir,
 }
@@ -75,7 +75,7 @@ impl Database for File {
 
     fn tables(&self) -> Vec<String> {
         let db = Connection::open(self.path()).unwrap();
-        // Without those that SQLite keeps for itself.
+        // Leave out SQLite's internal tables.
         let all = "SELECT name FROM sqlite_schema WHERE type = 'table' AND name NOT LIKE 'sqlite%' ORDER BY name";
         db.prepare(all).unwrap().query_map([], |row| row.get(0)).unwrap().map(Result::unwrap).collect()
     }
@@ -121,7 +121,7 @@ async fn of_a_flows_bad_records_only_the_newest_stay() {
     let kept = |rest: &str| file.one(&format!("SELECT count(*) FROM tenure_rejected WHERE {rest}"));
     assert_eq!(write(&sink, &g, 1, unreadable(1)).await, settled(0, 1));
     assert_eq!(kept("flow = 'f'"), format!("Integer({ASIDE_KEPT})"));
-    // To look for the oldest takes long, so a few more may gather.
+    // Finding the oldest records is slow, so pruning is not done on every write and the limit may be exceeded slightly.
     assert_eq!(write(&sink, &g, 2, unreadable(1)).await, settled(0, 1));
     assert_eq!(kept("flow = 'f'"), format!("Integer({})", ASIDE_KEPT + 1));
     let many = ASIDE_KEPT + 7;
@@ -141,7 +141,7 @@ async fn a_table_without_the_column_is_told_at_the_claim() {
     let Err(ClaimError::Failed(reason)) = sink.claim(&grant("f", 1, 1)).await else { panic!() };
     assert_eq!(reason.code, Code::SinkRefuses);
     assert!(reason.detail.contains("table t has no column named n"), "{reason}");
-    // Once it is mended, the same handle works.
+    // Once the table is fixed, the same handle works.
     Connection::open(file.path()).unwrap().execute_batch("ALTER TABLE t ADD COLUMN n").unwrap();
     sink.claim(&grant("f", 1, 1)).await.unwrap();
 }
@@ -161,7 +161,7 @@ async fn a_busy_file_is_waited_for_and_is_nobodys_failure() {
     other.execute_batch("BEGIN IMMEDIATE").unwrap();
     let (also, g2) = (Arc::clone(&sink), g.clone());
     let mut writing = tokio::spawn(async move { write(&also, &g2, 1, rows(0..1)).await });
-    // Longer than the committer's patience with a sink that cannot be reached.
+    // Wait longer than the committer's timeout for an unreachable sink.
     let waited = tokio::time::timeout(std::time::Duration::from_secs(6), &mut writing).await;
     assert!(waited.is_err(), "{waited:?}");
     other.execute_batch("COMMIT").unwrap();
@@ -179,7 +179,8 @@ async fn a_strict_write_on_a_busy_file_is_cut_off_when_its_permit_ends() {
     let Written::Failed(reason) = write(&sink, &g, 1, rows(0..1)).await else { panic!() };
     assert_eq!(reason.code, Code::LeaseDoubtful);
     other.execute_batch("COMMIT").unwrap();
-    // The thread has let go of it for good: a later write of the same number succeeds.
+    // The writer thread has dropped the failed batch permanently, so a later write with the same sequence number
+    // succeeds.
     g.on_lease_loss = OnLeaseLoss::RideThrough;
     assert_eq!(write(&sink, &g, 1, rows(5..6)).await, settled(1, 0));
     assert_eq!(file.one("SELECT group_concat(n) FROM t"), r#"Text("5")"#);
@@ -192,7 +193,7 @@ async fn two_processes_share_one_file() {
     let file = File::new();
     let mut tasks = Vec::new();
     for process in 0..2 {
-        // Each has a thread and a connection of its own, as two processes would.
+        // Each `Sinks` has its own thread and connection, as two processes would.
         let sinks = Arc::new(sinks(&format!("p{process}")));
         for n in 0..FLOWS {
             let name = format!("f{process}-{n}");

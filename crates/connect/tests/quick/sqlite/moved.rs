@@ -1,4 +1,5 @@
-//! Files that others own as well: their journal, their readers, and another file at the same place.
+//! Tests SQLite files that other programs also use: their journal mode, concurrent readers, and files that are deleted
+//! or replaced.
 
 use std::{fs, sync::Arc, time::Duration};
 
@@ -14,7 +15,7 @@ use crate::support::{
 };
 
 impl File {
-    /// A copy beside it, as a backup makes one.
+    /// Makes a backup copy next to the database file, and returns its path.
     pub(super) fn backup(&self) -> String {
         self.backup_as("backup")
     }
@@ -47,7 +48,7 @@ async fn after_a_file_was_deleted_its_flows_go_on_in_a_new_one() {
     let Written::Failed(reason) = write(&sink, &g, 2, at("4", rows(3..4))).await else { panic!() };
     assert_eq!(reason.code, Code::SinkRefuses);
     assert!(reason.detail.contains("the next claim makes a new one"), "{reason}");
-    assert_eq!(sink.claim(&g).await, claimed(0, None), "nothing is in it yet");
+    assert_eq!(sink.claim(&g).await, claimed(0, None), "the new file is empty");
     assert_eq!(write(&sink, &g, 1, at("4", rows(0..4))).await, settled(4, 0));
     assert_eq!(file.numbers(), [0, 1, 2, 3]);
 }
@@ -56,25 +57,29 @@ async fn after_a_file_was_deleted_its_flows_go_on_in_a_new_one() {
 async fn after_a_backup_was_moved_into_place_its_flows_go_on_from_there() {
     let file = File::new();
     let two = sinks("b");
-    // Another process writes the same file.
+    // A second process writes to the same file.
     let (beside, h) = (file.handle(&two, "g"), grant("g", 1, 1));
     beside.claim(&h).await.unwrap();
     let (sink, g) = first_claim(file.handle(&sinks("a"), "f")).await;
     assert_eq!(write(&sink, &g, 1, at("100", rows(0..100))).await, settled(100, 0));
     let backup = file.backup();
     assert_eq!(write(&sink, &g, 2, at("9000", rows(100..9000))).await, settled(8900, 0));
-    // The file alone: its write-ahead log stays, and says nothing about the new one.
+    // Replace only the main file. The old write-ahead log stays behind, and does not belong to the new file.
     let former = file.path() + ".former";
     fs::rename(file.path(), &former).unwrap();
     fs::rename(backup, file.path()).unwrap();
 
-    assert_eq!(write(&sink, &g, 3, at("9001", rows(9000..9001))).await, fenced(1), "it knows an older batch");
+    assert_eq!(
+        write(&sink, &g, 3, at("9001", rows(9000..9001))).await,
+        fenced(1),
+        "the backup's fence has an older sequence number"
+    );
     assert_eq!(sink.claim(&g).await, claimed(1, Some("100")));
     assert_eq!(write(&sink, &g, 2, at("200", rows(100..200))).await, settled(100, 0));
     assert_eq!(write(&beside, &h, 1, rows(200..300)).await, settled(100, 0));
     assert!(file.is_sound());
     assert!(file.numbers().into_iter().eq(0..300));
-    assert!(numbers(&former).into_iter().eq(0..9000), "what was written before is where it was written");
+    assert!(numbers(&former).into_iter().eq(0..9000), "earlier writes remain in the old file");
 }
 
 #[tokio::test]
@@ -100,7 +105,7 @@ async fn a_link_to_a_file_is_followed_when_the_file_or_the_link_is_replaced() {
     assert_eq!(sink.claim(&g).await, claimed(1, None));
     assert_eq!(write(&sink, &g, 2, rows(100..101)).await, settled(1, 0));
     assert!(numbers(&other).into_iter().eq(0..101));
-    assert!(file.numbers().into_iter().eq(0..200), "what it holds stays there");
+    assert!(file.numbers().into_iter().eq(0..200), "the old target is unchanged");
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! Several real processes, one file, and people who move it about.
+//! Tests several real processes that share one SQLite file while it is replaced or deleted.
 
 use std::{env, fs, process::Child, time::Duration};
 
@@ -17,7 +17,8 @@ use crate::support::{
 const FILE: &str = "TENURE_TEST_FILE";
 const FLOW: &str = "TENURE_TEST_FLOW";
 
-/// What its batches have come to, for whoever must not look into the database yet.
+/// Returns the path of the file in which a child process reports its number of committed batches, so that the test can
+/// follow progress without opening the database.
 fn progress(path: &str, flow: &str) -> String {
     format!("{path}.{flow}")
 }
@@ -30,7 +31,7 @@ async fn a_process_that_counts() {
     let (handle, g) = (open(&sinks(&flow), &spec(&flow, sink)), grant(&flow, 1, 1));
     let mut settled = 0;
     loop {
-        // As a node does: whatever went wrong, a new claim tells from where to go on.
+        // After any failure, claim again to learn where to resume, as a node does.
         let Ok(claimed) = handle.claim(&g).await else {
             tokio::time::sleep(Duration::from_millis(10)).await;
             continue;
@@ -74,11 +75,11 @@ async fn processes_that_share_a_file_agree_on_it_whatever_becomes_of_it() {
     let both_go_on = async || {
         let before = settled().map(Option::unwrap_or_default);
         let further = || settled().iter().zip(before).all(|(now, before)| now.is_some_and(|now| now > before + 2));
-        eventually("both settle", further).await;
+        eventually("both processes commit batches", further).await;
     };
     let is_whole = |after: &str| {
         assert!(file.is_sound(), "after {after}");
-        // Of each flow: its position, and how many numbers, how many different ones, the least and the greatest.
+        // For each flow, select its position and the count, distinct count, minimum and maximum of its numbers.
         let all = "SELECT group_concat(told, ', ') FROM
             (SELECT concat_ws(' ', f.flow, position, count(n), count(DISTINCT n), min(n), max(n)) AS told
              FROM tenure_flow_fence f LEFT JOIN t ON t.flow = f.flow GROUP BY f.flow)";
@@ -93,11 +94,11 @@ async fn processes_that_share_a_file_agree_on_it_whatever_becomes_of_it() {
     both_go_on().await;
     fs::rename(backup, file.path()).unwrap();
     both_go_on().await;
-    is_whole("a backup came");
+    is_whole("a backup was restored");
     for gone in [&["", "-wal", "-shm"][..], &[""], &["-wal"], &["-wal", "-shm"]] {
         remove(gone);
         both_go_on().await;
-        is_whole(&format!("{gone:?} went"));
+        is_whole(&format!("{gone:?} were deleted"));
     }
     drop(processes);
     is_whole("both were killed");

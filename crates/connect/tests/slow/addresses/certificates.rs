@@ -1,18 +1,17 @@
-//! Certificates as PostgreSQL's manual has people make them ("Creating Certificates"), with the program that
-//! it names.
+//! Creates certificates with `openssl`, following the section "Creating Certificates" of the PostgreSQL manual.
 
 use std::{fs, process::Command};
 
 use tempfile::TempDir;
 
-/// A server's certificate and key, and whom a client would trust for it. PEM.
+/// A server's certificate and key, and the root certificate that a client would trust for it, all in PEM format.
 pub(crate) struct Made {
     pub(crate) certificate: String,
     pub(crate) key: String,
     pub(crate) root: String,
 }
 
-/// A folder in which openssl is at work.
+/// A temporary working directory for `openssl`.
 struct Files(TempDir);
 
 impl Files {
@@ -35,7 +34,7 @@ impl Files {
     }
 }
 
-/// The first recipe, "a simple self-signed certificate", with further options.
+/// Follows the manual's first recipe, "a simple self-signed certificate", with the extra options in `further`.
 pub(crate) fn self_signed(name: &str, further: &str) -> Made {
     let files = Files::new();
     let recipe = "req -new -x509 -days 365 -nodes -text -out server.crt -keyout server.key";
@@ -43,8 +42,8 @@ pub(crate) fn self_signed(name: &str, further: &str) -> Made {
     files.made("server.crt")
 }
 
-/// The second recipe, "a server certificate whose identity can be validated by clients". `further` belongs
-/// to the server's certificate; without it OpenSSL 3.0 makes one of version 1.
+/// Follows the manual's second recipe, "a server certificate whose identity can be validated by clients". `further`
+/// holds extra options for the server's certificate. Without any, OpenSSL 3.0 creates a version 1 certificate.
 pub(crate) fn issued(name: &str, further: &str) -> Made {
     let files = Files::new();
     fs::write(files.0.path().join("openssl.cnf"), "[v3_ca]\nbasicConstraints = critical,CA:true\n").unwrap();
@@ -57,7 +56,8 @@ pub(crate) fn issued(name: &str, further: &str) -> Made {
     files.made("root.crt")
 }
 
-/// One of its own whose time is over. The program of the manual makes none.
+/// Creates an expired self-signed certificate. It uses `rcgen`, because the manual's `openssl` commands cannot create
+/// one.
 pub(crate) fn expired(name: &str) -> Made {
     let mut wanted = rcgen::CertificateParams::new([name.to_owned()]).unwrap();
     wanted.not_after = rcgen::date_time_ymd(2020, 1, 1);

@@ -1,4 +1,4 @@
-//! Several hosts in one connection string: the one that takes writes is found.
+//! Tests that the sink finds the writable server when a connection string lists several hosts.
 
 use std::{
     sync::Arc,
@@ -16,7 +16,7 @@ use tenure_testbed::server::Postgres;
 use super::reached::{ask, secret};
 use crate::support::{eventually, grant, spec, world};
 
-/// A flow's own way into a table `t`, under a new process's connections.
+/// Opens and claims a sink for the table `t`, with its own connections, as a new process would.
 async fn claimed(url: &str, epoch: u64) -> (Arc<dyn FlowSink>, Grant) {
     let file = secret(url);
     let sink = json!({"postgres": {"url": {"file": file.path()}, "table": "t", "columns": {"n": {"at": "/n", "type": "bigint"}}}});
@@ -59,13 +59,13 @@ async fn a_sink_finds_the_server_that_takes_writes_before_and_after_a_failover()
     }
 
     first.kill9();
-    // Whoever only looks makes do with a copy.
+    // A read-only client falls back to the standby.
     assert_eq!(ask(&url, whose).await.unwrap(), second.port().to_string());
     second.promote();
     assert_eq!(write(&sink, &holder, 2).await, settled);
     assert_eq!(second.sql(&second.url(), "SELECT n FROM t"), "1\n2");
 
-    // The former one is there again and hangs.
+    // The old primary comes back, but hangs.
     first.start_again();
     first.freeze();
     let start = Instant::now();
@@ -73,5 +73,5 @@ async fn a_sink_finds_the_server_that_takes_writes_before_and_after_a_failover()
     let (sink, holder) = claimed(&old_first, 2).await;
     assert_eq!(write(&sink, &holder, 3).await, settled);
     assert!(start.elapsed() < Duration::from_secs(3), "{:?}", start.elapsed());
-    eventually("all that was written is there", || second.sql(&second.url(), "SELECT n FROM t") == "1\n2\n3").await;
+    eventually("all written rows are stored", || second.sql(&second.url(), "SELECT n FROM t") == "1\n2\n3").await;
 }

@@ -1,4 +1,4 @@
-//! Connection strings against the real thing: certificates, several hosts, and servers that say nothing.
+//! Tests connection strings against real PostgreSQL servers: certificates, multiple hosts, and unresponsive servers.
 
 mod certificates;
 mod hosts;

@@ -1,4 +1,4 @@
-//! How a connection string is tried: as a flow or `tenure verify` gets it, from a file.
+//! Helpers that connect with a connection string read from a file, as a flow or `tenure verify` would.
 
 use std::io::Write as _;
 
@@ -6,7 +6,7 @@ use tempfile::NamedTempFile;
 use tenure_connect::sink::postgres::Inspection;
 use tenure_core::flow::{Reason, spec::Secret};
 
-/// The file that a flow's document names.
+/// Writes `text` to a temporary secret file that a flow document can refer to.
 pub(crate) fn secret(text: &str) -> NamedTempFile {
     let mut file = NamedTempFile::new().unwrap();
     file.write_all(text.as_bytes()).unwrap();
@@ -18,7 +18,7 @@ pub(crate) async fn visit(text: &str) -> Result<Inspection, Reason> {
     Inspection::open(&Secret::File(file.path().to_str().unwrap().into()), "tenure-test").await
 }
 
-/// The first cell of the answer.
+/// Connects with the connection string `text`, runs a query, and returns the first cell of the result.
 pub(crate) async fn ask(text: &str, question: &str) -> Result<String, String> {
     let visit = visit(text).await.map_err(|reason| reason.to_string())?;
     let answers = visit.client.simple_query(question).await.unwrap();

@@ -1,4 +1,4 @@
-//! Servers that accept and do not answer, or not to the end.
+//! Tests servers that accept a connection and then do not respond, or stop partway through the login.
 
 use std::{
     io,
@@ -13,10 +13,11 @@ use tokio::{
 
 use super::reached::visit;
 
-/// No TLS; "you are in"; and the beginning of what comes next.
+/// The start of a server's side of a login: the refusal of TLS, `AuthenticationOk`, and the first bytes of the next
+/// message.
 const LOGIN: &[u8] = b"NR\0\0\0\x08\0\0\0\0K\0\0";
 
-/// Answers with the first bytes of a login and then with nothing. Gives its address.
+/// Starts a server that sends the given first bytes of a login and then nothing more. Returns its address.
 async fn falls_silent_after(said: &'static [u8]) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -31,11 +32,11 @@ async fn falls_silent_after(said: &'static [u8]) -> String {
 async fn speak(mut client: TcpStream, said: &[u8]) -> io::Result<()> {
     client.read_exact(&mut [0; 8]).await?;
     client.write_all(&said[..said.len().min(1)]).await?;
-    // Who it is; nobody says that before the first answer.
+    // Read the startup message, which the client only sends after the response to its TLS request.
     let length = client.read_u32().await?;
     client.read_exact(&mut vec![0; length as usize - 4]).await?;
     client.write_all(&said[1..]).await?;
-    // Until the client has had enough.
+    // Keep the connection open until the client gives up.
     client.read_u8().await.map(drop)
 }
 

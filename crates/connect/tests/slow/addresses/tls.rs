@@ -1,4 +1,5 @@
-//! Encryption as libpq means it. What `psql` does with the same connection string is the measure.
+//! Tests that the TLS options mean the same as in libpq. The reference is what `psql` does with the same connection
+//! string.
 
 use std::sync::{Arc, LazyLock};
 
@@ -22,7 +23,8 @@ use super::{
 
 const ENCRYPTED: &str = "SELECT ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()";
 
-/// Has the server show another certificate, and gives the file that a client would trust for it.
+/// Makes the server present a different certificate. Returns the URL-encoded path of the root certificate that a client
+/// would trust for it.
 fn shows(server: &Postgres, made: &Made) -> String {
     server.put("server.crt", &made.certificate);
     server.put("server.key", &made.key);
@@ -31,7 +33,8 @@ fn shows(server: &Postgres, made: &Made) -> String {
     server.data_dir().join("trusted.crt").to_str().unwrap().replace('/', "%2F")
 }
 
-/// Tries each string with `psql` and here; both are expected to end alike. Gives what was said here.
+/// Connects with each connection string through both `psql` and Tenure, and asserts that both have the expected
+/// outcome. Returns Tenure's error messages.
 async fn alike(server: &Postgres, tries: &[(&str, &str, bool)]) -> Vec<String> {
     let mut told = Vec::new();
     for (host, parameters, good) in tries {
@@ -56,7 +59,10 @@ async fn a_certificate_made_by_the_manual_is_judged_as_psql_judges_it() {
     alike(&server, &unchecked.map(|parameters| ("localhost", parameters, true))).await;
     let by_common_name = [("localhost", &*full, true), ("127.0.0.1", &ca, true), ("127.0.0.1", &full, false)];
     let told = alike(&server, &by_common_name).await;
-    assert!(told[0].contains("is not for 127.0.0.1") && told[0].contains("subjectAltName=IP:127.0.0.1"), "{told:?}");
+    assert!(
+        told[0].contains("is not valid for 127.0.0.1") && told[0].contains("subjectAltName=IP:127.0.0.1"),
+        "{told:?}"
+    );
 
     let by_root = issued("localhost", "");
     shows(&server, &by_root);
@@ -65,7 +71,7 @@ async fn a_certificate_made_by_the_manual_is_judged_as_psql_judges_it() {
     server.reload();
     alike(&server, &by_common_name).await;
 
-    // An alternative name makes the common one void.
+    // If the certificate has an alternative name, its common name is ignored.
     shows(&server, &self_signed("localhost", "-addext subjectAltName=DNS:db.example,IP:127.0.0.1"));
     alike(&server, &[("localhost", &full, false), ("127.0.0.1", &full, true), ("localhost", &ca, true)]).await;
 
@@ -81,15 +87,15 @@ async fn a_certificate_made_by_the_manual_is_judged_as_psql_judges_it() {
     shows(&server, &self_signed("localhost", "-newkey ec -pkeyopt ec_paramgen_curve:P-521"));
     let url = format!("postgres://postgres@localhost:{}/postgres?sslmode=require", server.port());
     let told = ask(&url, ENCRYPTED).await.unwrap_err();
-    assert!(told.contains("make one of P-256"), "{told}");
+    assert!(told.contains("replace it with a P-256 key"), "{told}");
 
     shows(&server, &Made { root: itself.root, ..by_root });
     let told = alike(&server, &[&full, &ca, &require].map(|parameters| ("localhost", &**parameters, false))).await;
-    assert!(told.iter().all(|told| told.contains("comes from nobody who is trusted here")), "{told:?}");
+    assert!(told.iter().all(|told| told.contains("was not issued by a trusted CA")), "{told:?}");
 }
 
-/// One server for those who must log in in different ways: `visitor` with a certificate, `keeper` with a
-/// password, `neighbour` without encryption.
+/// A shared server with a different login method for each role: `visitor` needs a client certificate, `keeper` needs a
+/// password, and `neighbour` must connect without TLS.
 fn strict() -> &'static Postgres {
     static SERVER: LazyLock<Postgres> = LazyLock::new(|| {
         let (its_own, visitor) = (issued("localhost", ""), issued("visitor", ""));
@@ -182,7 +188,7 @@ async fn a_certificate_without_its_key_opens_nothing() {
                 client.read_exact(&mut [0; 8]).await.unwrap();
                 client.write_all(b"S").await.unwrap();
                 let shaken = tokio_rustls::TlsAcceptor::from(Arc::new(config.clone())).accept(client).await;
-                assert!(shaken.is_err(), "the client believed it");
+                assert!(shaken.is_err(), "the client accepted the certificate");
             }
         });
         for mode in ["require", "verify-ca", "verify-full"] {

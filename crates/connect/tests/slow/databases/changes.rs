@@ -1,4 +1,4 @@
-//! Tables that change while flows write into them.
+//! Tests tables whose schema changes while flows write to them.
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ async fn a_column_whose_type_changes_under_way_has_every_value_right() {
     let all = "SELECT count(*), count(DISTINCT seq), count(*) FILTER (WHERE qty = 5) FROM t";
     assert_eq!(server().sql(&url, all), "801|801|801");
     assert_eq!(server().sql(&url, "SELECT count(*) FROM tenure_rejected"), "0");
-    println!("figure: 801 rows through four changes of type, 801 right, 0 kept aside");
+    println!("figure: 801 rows through four changes of type, 801 correct, 0 rejected");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -40,7 +40,7 @@ async fn a_column_that_is_renamed_is_named_and_nothing_is_lost_until_it_is_back(
     server().sql(&url, "ALTER TABLE t RENAME qty TO quantity");
     feed.say(json!({"qty": 2}));
     let says = |reason: &str| reason.contains("has no column \"qty\"");
-    eventually("the reason names it", || running.failures().iter().any(|reason| says(reason))).await;
+    eventually("the reason names the missing column", || running.failures().iter().any(|reason| says(reason))).await;
     server().sql(&url, "ALTER TABLE t RENAME quantity TO qty");
     until(&url, "SELECT string_agg(qty::text, ',' ORDER BY seq) FROM t", "1,2", SOON).await;
     running.stop().await;
@@ -60,15 +60,17 @@ async fn a_partition_that_is_missing_stops_its_flow_and_loses_nothing() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     let says = |reason: &str| reason.contains("no partition of relation");
-    eventually("the reason names it", || running.failures().iter().any(|reason| says(reason))).await;
-    // A flow that writes into one partition gets no further with the next one.
+    eventually("the reason names the missing partition", || running.failures().iter().any(|reason| says(reason))).await;
+    // A flow that writes directly to one partition cannot be fixed by adding the next partition, so it gets a different
+    // remedy.
     server().sql(
         &url,
         "CREATE TABLE u (LIKE t) PARTITION BY RANGE (seq); CREATE TABLE u1 PARTITION OF u FOR VALUES FROM (1) TO (11)",
     );
     let direct = Node::new("direct").run(&feed.flow("g", &url, "u1", json!({})));
     let says = |reason: &str| reason.contains("let the sink name the partitioned table");
-    eventually("the reason names it", || direct.failures().iter().any(|reason| says(reason))).await;
+    eventually("the reason suggests the partitioned table", || direct.failures().iter().any(|reason| says(reason)))
+        .await;
     direct.stop().await;
     server().sql(&url, "CREATE TABLE t2 PARTITION OF t DEFAULT");
     until(&url, "SELECT count(*), count(DISTINCT seq) FROM t", "30|30", SOON).await;
@@ -85,7 +87,7 @@ async fn a_table_that_makes_room_for_another_is_not_made_by_the_flow() {
     until(&url, "SELECT count(*) FROM t", "1", SOON).await;
     server().sql(&url, "ALTER TABLE t RENAME TO t_old");
     feed.say(json!({"qty": 2}));
-    // The flow has seen by now that there is none.
+    // Give the flow time to notice that the table is missing.
     tokio::time::sleep(Duration::from_millis(300)).await;
     server().sql(&url, "CREATE TABLE t (LIKE t_old INCLUDING ALL)");
     until(&url, "SELECT seq, pg_typeof(qty) FROM t", "2|numeric", SOON).await;

@@ -1,4 +1,5 @@
-//! A server that dies, and its standby that takes over: both are in the connection string.
+//! Tests PostgreSQL with a standby: a synchronous standby that is absent, and a failover with both servers in the
+//! connection string.
 
 use std::{
     sync::{
@@ -22,7 +23,7 @@ async fn flows_that_start_while_the_standby_is_away_wait_for_it_and_leave_nothin
         tokio::task::spawn_blocking(move || server.sql(&url, sql)).await.unwrap()
     };
     sql("CREATE TABLE t (flow text, seq bigint)").await;
-    // The first flow makes what Tenure needs there.
+    // The first flow creates Tenure's own tables in the database.
     let first = Feed::new().await;
     first.say(json!({"flow": "f"}));
     let mut running = vec![node.run(&first.flow("f", &url, "t", json!({"flow": "/flow"})))];
@@ -35,10 +36,11 @@ async fn flows_that_start_while_the_standby_is_away_wait_for_it_and_leave_nothin
         running.push(node.run(&feed.flow(&id, &url, "t", json!({"flow": "/flow"}))));
     }
     let waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
-    // This is longer than the timeout of a claim, so a node that gave up would have left one behind by then.
+    // This is longer than the claim timeout, so a node that timed out and retried would have left a second waiting
+    // claim behind.
     let has_waited = format!("{waiting} AND now() - query_start > '12 s'");
     until(&url, &has_waited, "1", Duration::from_secs(90)).await;
-    assert_eq!(sql(waiting).await, "1", "one claim for all of them");
+    assert_eq!(sql(waiting).await, "1", "all flows share one claim statement");
     sql("ALTER SYSTEM RESET synchronous_standby_names").await;
     sql("SELECT pg_reload_conf()").await;
     let all = "SELECT count(*), count(DISTINCT flow) FROM t";
@@ -55,7 +57,7 @@ async fn a_standby_that_takes_over_has_every_row_once() {
         let primary = Postgres::start();
         let direct = primary.database();
         let standby = primary.standby();
-        // From here on a commit is answered when the standby has it, too.
+        // From here on, a commit only returns once the standby has it too.
         primary.require_standbys("*");
         (Arc::new(primary), Arc::new(standby), direct)
     })
@@ -88,6 +90,6 @@ async fn a_standby_that_takes_over_has_every_row_once() {
     let said = feed.said();
     until(&after, "SELECT count(*), count(DISTINCT seq) FROM t", &format!("{said}|{said}"), Duration::from_secs(20))
         .await;
-    println!("figure: {said} records sent, {said} stored by the standby, 0 lost, 0 doubled");
+    println!("figure: {said} records sent, {said} stored by the standby, 0 lost, 0 duplicated");
     running.stop().await;
 }

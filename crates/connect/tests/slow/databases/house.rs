@@ -1,4 +1,5 @@
-//! A feed that keeps what it has said, flows that are started again when they fail, and a database.
+//! The harness for the database tests: a feed that can replay its records, a node that restarts failed flows, and a
+//! PostgreSQL server.
 
 use std::{
     sync::{
@@ -33,8 +34,8 @@ use tokio::{
 
 use crate::support::{self, world};
 
-/// A feed: records by their number, from 1. It goes on behind the position that it is asked for, and says what
-/// is added as it comes.
+/// A feed of records numbered from 1. It resumes after the position that a reader requests, and streams new records as
+/// they are added.
 #[derive(Clone)]
 pub(crate) struct Feed {
     address: String,
@@ -57,7 +58,7 @@ impl Feed {
         feed
     }
 
-    /// Says a record; its number comes with it.
+    /// Appends a record to the feed, and sets its `seq` field to its number.
     pub(crate) fn say(&self, mut record: Value) {
         let mut records = self.records.lock().unwrap();
         record["seq"] = (records.len() + 1).into();
@@ -66,7 +67,7 @@ impl Feed {
         self.more.notify_waiters();
     }
 
-    /// Says a record in its own words; `SEQ` in it is its number.
+    /// Appends a record given as raw text. `SEQ` in the text is replaced by the record's number.
     pub(crate) fn say_text(&self, record: &str) {
         let mut records = self.records.lock().unwrap();
         let record = record.replace("SEQ", &(records.len() + 1).to_string());
@@ -87,7 +88,7 @@ impl Feed {
         loop {
             let more = self.more.notified();
             tokio::pin!(more);
-            // Whatever is said from here on is not missed.
+            // Register for notifications before reading the records, so that no new record is missed.
             more.as_mut().enable();
             let records = self.records.lock().unwrap().get(next..).map(<[String]>::to_vec).unwrap_or_default();
             if records.is_empty() {
@@ -99,12 +100,12 @@ impl Feed {
         }
     }
 
-    /// A flow of this feed into a table with a column for its numbers, and others.
+    /// Returns a flow that writes this feed to a table with a `seq` column and the given other columns.
     pub(crate) fn flow(&self, id: &str, url: &str, table: &str, columns: Value) -> Arc<Spec> {
         self.flow_with(id, url, json!({"table": table, "columns": columns}))
     }
 
-    /// The same with further options of the sink.
+    /// Like `flow`, but takes the sink's full options.
     pub(crate) fn flow_with(&self, id: &str, url: &str, mut sink: Value) -> Arc<Spec> {
         sink["url"] = json!({"file": secret(url)});
         let mut columns = json!({"seq": {"at": "/seq", "type": "bigint"}});
@@ -121,7 +122,7 @@ impl Feed {
     }
 }
 
-/// The file that holds a connection string; it goes with the test's process.
+/// Writes a connection string to a temporary file that lasts as long as the test process, and returns its path.
 fn secret(url: &str) -> String {
     static DIR: LazyLock<tempfile::TempDir> = LazyLock::new(|| tempfile::tempdir().unwrap());
     static NUMBER: AtomicU64 = AtomicU64::new(0);
@@ -130,7 +131,7 @@ fn secret(url: &str) -> String {
     file.to_str().unwrap().to_owned()
 }
 
-/// A node, as far as its flows see it.
+/// The part of a node that flows use: its connectors.
 pub(crate) struct Node(Connectors);
 
 impl Node {
@@ -140,7 +141,7 @@ impl Node {
         Node(Connectors::new(Setup { world: world(), opener, sinks }))
     }
 
-    /// Runs a flow, and starts it again a moment after each failure, until it is told to stop.
+    /// Runs a flow until it is stopped, and restarts it shortly after each failure.
     pub(crate) fn run(&self, spec: &Arc<Spec>) -> Running {
         let (failures, over): (Arc<Mutex<Vec<Reason>>>, Arc<AtomicBool>) = Default::default();
         let stop = Arc::new(Mutex::new(StopSignal::new()));
@@ -178,7 +179,7 @@ pub(crate) struct Running {
 }
 
 impl Running {
-    /// Why it failed so far.
+    /// Returns the reason for each failure so far.
     pub(crate) fn failures(&self) -> Vec<String> {
         self.failures.lock().unwrap().iter().map(Reason::to_string).collect()
     }
@@ -190,13 +191,13 @@ impl Running {
     }
 }
 
-/// One server for all tests of this binary; it ends with the process.
+/// Returns a server that these tests share. It stops when the process exits.
 pub(crate) fn server() -> &'static Postgres {
     static SERVER: LazyLock<Postgres> = LazyLock::new(Postgres::start);
     &SERVER
 }
 
-/// Waits until the query says so; fails with what it said last.
+/// Polls a query until it returns `wanted`. On timeout, panics with the last result.
 pub(crate) async fn until(url: &str, sql: &str, wanted: &str, within: Duration) {
     let start = Instant::now();
     loop {
@@ -205,7 +206,7 @@ pub(crate) async fn until(url: &str, sql: &str, wanted: &str, within: Duration) 
         if said == wanted {
             return;
         }
-        assert!(start.elapsed() < within, "{sql}: {said}, and not {wanted}, after {within:?}");
+        assert!(start.elapsed() < within, "{sql}: got {said} instead of {wanted} after {within:?}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }

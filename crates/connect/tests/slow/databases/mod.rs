@@ -1,5 +1,6 @@
-//! Databases as people run them: whatever happens to them, each record is stored once, and as it came.
-//! Everything here goes the way of a real feed: from a socket through the flow's document into a real server.
+//! Tests that each record is stored once and unchanged under realistic database conditions, such as schema changes,
+//! failovers and poolers. Every test takes the path of a real feed: from a socket, through a flow document, into a real
+//! server.
 
 mod changes;
 mod failover;

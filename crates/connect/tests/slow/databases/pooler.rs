@@ -1,5 +1,5 @@
-//! PgBouncer in transaction mode: each transaction is served by another of the server's processes, and other
-//! people's are served by the same ones.
+//! Tests PgBouncer in transaction mode, where each transaction may run on a different server process and other clients
+//! share the same processes.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ async fn a_pooler_that_has_no_server_left_for_a_look_costs_no_slow_batch() {
     let (node, mut running) = (Node::new("full"), Vec::new());
     for flow in ["f", "g"] {
         let feed = Feed::new().await;
-        // They take 13 s, longer than a server may be silent.
+        // Inserting these rows takes 13 s, which is longer than the timeout for an unresponsive server.
         (0..2_100).for_each(|_| feed.say(json!({})));
         running.push(node.run(&feed.flow(flow, &pooler.url(&url), "t", json!({}))));
     }
@@ -69,7 +69,7 @@ async fn behind_a_pooler_each_row_is_in_its_own_table_and_others_are_undisturbed
     let left = "SELECT count(*) FROM pg_prepared_statements";
     assert_eq!(server().sql(&pooled, left), "0", "no statement outlives its transaction");
     println!("figure: {FLOWS} flows, {} rows: each once and in its own table", FLOWS * records);
-    println!("figure: {strangers} times a stranger found its settings as they were, and wrote");
+    println!("figure: another client found its settings unchanged and could write, {strangers} times");
     for flow in running {
         flow.stop().await;
     }

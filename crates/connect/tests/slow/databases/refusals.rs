@@ -1,4 +1,4 @@
-//! What a table refuses: whose fault it is, and what becomes of it.
+//! Tests rows that a table rejects: whether the row or the table is at fault, and what happens to the row and its flow.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ async fn a_table_that_refuses_record_after_record_stops_its_flow() {
     let (url, feed) = (server().database(), Feed::new().await);
     server().sql(&url, "CREATE TABLE t (seq bigint, CONSTRAINT never CHECK (seq < 0))");
     let running = Node::new("refuses").run(&feed.flow("f", &url, "t", json!({})));
-    // One at a time: no batch holds enough of them to be told by itself.
+    // Send the records one at a time, so that no single batch has enough rejections to stop the flow.
     for _ in 0..400 {
         feed.say(json!({}));
         tokio::time::sleep(Duration::from_millis(3)).await;
@@ -26,7 +26,7 @@ async fn a_table_that_refuses_record_after_record_stops_its_flow() {
     server().sql(&url, "ALTER TABLE t DROP CONSTRAINT never");
     let all = "SELECT (SELECT count(*) FROM t) + (SELECT count(*) FROM tenure_rejected)";
     until(&url, all, "400", SOON).await;
-    // Those of the last batch may have been judged just before.
+    // The rows of the last batch may have been rejected just before the constraint was dropped.
     assert!(aside() <= 200, "{}", aside());
     running.stop().await;
 }
@@ -41,7 +41,7 @@ async fn one_row_in_ten_that_is_refused_keeps_no_backlog_waiting() {
     );
     let feed = Feed::new().await;
     (0..1000).for_each(|_| feed.say(json!({})));
-    // The first names the row that it refuses, the second does not.
+    // The error for a check constraint identifies the offending row, but the error for a foreign key does not.
     let running = ["checked", "child"].map(|table| node.run(&feed.flow(table, &url, table, json!({}))));
     for table in ["checked", "child"] {
         until(&url, &format!("SELECT count(*) FROM {table}"), "900", Duration::from_secs(60)).await;
@@ -88,7 +88,10 @@ async fn an_error_that_nobody_knows_fails_its_flow_alone_and_loses_nothing() {
     let columns = json!({"who": "/who"});
     let failing = node.run(&bad.flow("bad", &url, "t", columns.clone()));
     let _fine = node.run(&good.flow("good", &url, "t", columns));
-    eventually("it says so", || failing.failures().iter().any(|reason| reason.contains("not today"))).await;
+    eventually("the reason includes the trigger's error", || {
+        failing.failures().iter().any(|reason| reason.contains("not today"))
+    })
+    .await;
     until(&url, "SELECT count(*) FROM t WHERE who = 'good'", "3", SOON).await;
     server().sql(&url, "DROP TRIGGER f ON t");
     until(&url, "SELECT count(*) FROM t WHERE who = 'bad'", "3", SOON).await;
@@ -119,8 +122,8 @@ async fn a_key_that_is_there_is_left_out_or_takes_the_new_values() {
         );
         let columns = json!({"key": "/key", "v": "/v"});
         let sink = json!({"table": "t", "columns": columns, "on_conflict": on_conflict});
-        // The last one of a batch with the same key counts, or the first where they are skipped. Two keys are the
-        // same if the column makes them so, and rows without a key are all different.
+        // Among rows of one batch with the same key, `update` keeps the last and `skip` keeps the first. Keys are
+        // compared after conversion to the column's type, and rows without a key never conflict.
         let keys = [json!(1), json!(2), json!(3), json!(4.01), json!(4.02), json!(null), json!(null)];
         let values = ["new", "new", "new", "first", "last", "none", "none"];
         for (key, v) in keys.into_iter().zip(values) {

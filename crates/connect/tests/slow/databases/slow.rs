@@ -1,4 +1,4 @@
-//! Servers that are slow, and servers that accept and say nothing.
+//! Tests slow servers, and servers that accept connections but never respond.
 
 use std::{
     sync::{
@@ -20,7 +20,7 @@ use super::house::{Feed, Node, server, until};
 #[tokio::test(flavor = "multi_thread")]
 async fn a_batch_that_takes_long_is_waited_for_and_the_next_ones_are_smaller() {
     let (url, feed) = (server().database(), Feed::new().await);
-    // Two thousand rows, a usual batch, take 11 s.
+    // With this trigger, a normal batch of two thousand rows takes 11 s.
     server().sql(
         &url,
         "CREATE TABLE t (seq bigint);
@@ -42,7 +42,7 @@ async fn a_batch_that_takes_long_is_waited_for_and_the_next_ones_are_smaller() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_batch_that_is_too_much_for_one_transaction_is_made_smaller() {
     let (url, feed) = (server().database(), Feed::new().await);
-    // Whoever works for more than a second is ended, as by a pooler's `query_timeout`.
+    // Cancel any statement that runs for more than a second, as a pooler's `query_timeout` would.
     server().sql(
         &url,
         "CREATE TABLE t (seq bigint);
@@ -58,7 +58,8 @@ async fn a_batch_that_is_too_much_for_one_transaction_is_made_smaller() {
     until(&url, "SELECT count(*), count(DISTINCT seq) FROM t", "2048|2048", Duration::from_secs(60)).await;
 }
 
-/// A balancer whose server hangs: it accepts, and passes on what it is told only once it works.
+/// Starts a proxy that acts like a load balancer in front of a hung server. It always accepts connections, but only
+/// forwards those accepted after `works` is set. Returns its port.
 async fn balancer(port: u16, works: Arc<AtomicBool>) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let own = listener.local_addr().unwrap().port();

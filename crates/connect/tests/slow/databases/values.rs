@@ -1,5 +1,5 @@
-//! What arrives is what the database itself makes of the same text, whatever its settings are and whichever
-//! columns stand beside it.
+//! Tests that each stored value equals PostgreSQL's own conversion of the same text, regardless of the database's
+//! settings and of the table's other columns.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::house::{Feed, Node, server, until};
 
-/// A column's type, a value as JSON, and the same value as SQL has it.
+/// The test cases: a column type, a value as JSON, and the same value as an SQL literal.
 const VALUES: &[(&str, &str, &str)] = &[
     ("numeric", "12345678901234567.89", "12345678901234567.89"),
     ("numeric", "0.1234567890123456789", "0.1234567890123456789"),
@@ -74,7 +74,7 @@ async fn a_value_is_what_the_database_makes_of_the_same_text() {
         ),
     );
     let (node, mut running, mut wrong) = (Node::new("values"), Vec::new(), Vec::new());
-    // Alone, and beside a column that only the server can read.
+    // Test each type alone, and next to a column whose type only the server can parse.
     for (number, (sql_type, value, _)) in VALUES.iter().enumerate() {
         for beside in ["", ", ip inet"] {
             let table = format!("t{number}{}", if beside.is_empty() { "a" } else { "b" });

@@ -1,4 +1,4 @@
-//! A commit whose answer is lost: did it happen?
+//! Tests commits whose response is lost, so that the sink does not know whether they succeeded.
 
 use super::{
     database::{Db, server},
@@ -14,7 +14,7 @@ async fn through_a_proxy() -> (Db, Db, Proxy) {
     let proxy = Proxy::start(server().port()).await;
     let own = format!("127.0.0.1:{}", server().port());
     let cut = Db::at(&direct.url.replace(&own, &proxy.address.to_string()));
-    // With a key, a blind repetition would be refused.
+    // With a primary key, a blind retry of a committed batch would be rejected.
     direct.sql("CREATE TABLE t (n bigint PRIMARY KEY)");
     (direct, cut, proxy)
 }
@@ -49,7 +49,8 @@ async fn a_commit_whose_answer_is_lost_is_found_even_after_a_takeover() {
     let (direct, db, proxy) = through_a_proxy().await;
     let sinks = sinks("a/1");
     let (sink, g) = first_claim(db.handle(&sinks, "f")).await;
-    // The claim of the successor comes between the commit and the look.
+    // This trigger simulates a successor that claims the fence after the commit, but before the sink checks the
+    // commit's outcome.
     direct.sql(
         "CREATE FUNCTION takeover() RETURNS trigger LANGUAGE plpgsql AS
          $$ BEGIN NEW.epoch := 2; NEW.holder := repeat('0', 31) || '2'; RETURN NEW; END $$;
@@ -74,13 +75,14 @@ async fn a_backend_that_is_terminated_while_it_waits_to_commit_costs_nothing() {
         AND query LIKE '%tenure_fence_advance%' AND datname = current_database()";
     eventually("the batch to wait", || db.sql(&format!("SELECT count(*) {waiting}")) == "1").await;
     db.sql(&format!("SELECT pg_terminate_backend(pid) {waiting}"));
-    eventually("the repetition to wait", || db.sql(&format!("SELECT count(*) {waiting}")) == "1").await;
+    eventually("the retry to wait", || db.sql(&format!("SELECT count(*) {waiting}")) == "1").await;
     stranger.batch_execute("ROLLBACK").await.unwrap();
     assert_eq!(writing.await.unwrap(), settled(3, 0));
     assert_eq!(db.sql("SELECT count(*) FROM t"), "3");
 }
 
-/// The repetition meets the zombie at the rows' key or, without a key, at the fence.
+/// A zombie is the transaction of a broken connection that the server is still running. The retry blocks behind it on
+/// the primary key or, if the table has none, on the fence row.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_zombie_of_our_own_attempt_that_commits_late_is_recognised() {
     for key in ["PRIMARY KEY", ""] {
@@ -94,7 +96,7 @@ async fn a_zombie_of_our_own_attempt_that_commits_late_is_recognised() {
         let writing = tokio::spawn(async move { write(&also, &g2, 1, rows(0..3)).await });
         let waiting = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'tenure/a/1'
             AND wait_event_type = 'Lock' AND datname = current_database()";
-        eventually("the zombie and the repetition to wait", || direct.sql(waiting) == "2").await;
+        eventually("the zombie and the retry to wait", || direct.sql(waiting) == "2").await;
         stranger.batch_execute("ROLLBACK").await.unwrap();
         assert_eq!(writing.await.unwrap(), settled(3, 0), "{key}");
         assert_eq!(direct.sql("SELECT count(*) FROM t"), "3");

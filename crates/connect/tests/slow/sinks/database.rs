@@ -8,13 +8,13 @@ use tenure_testbed::server::Postgres;
 
 use crate::support::sinks::{Database, open, spec};
 
-/// One server for all tests of this binary; it ends with the process.
+/// Returns a server that these tests share. It stops when the process exits.
 pub(crate) fn server() -> &'static Postgres {
     static SERVER: LazyLock<Postgres> = LazyLock::new(Postgres::start);
     &SERVER
 }
 
-/// A database of one test, and the file that holds its connection string.
+/// One test's database, and the file that holds its connection string.
 pub(crate) struct Db {
     pub(crate) url: String,
     secret: tempfile::NamedTempFile,
@@ -40,7 +40,7 @@ impl Db {
         server().sql(&self.url, sql)
     }
 
-    /// A session of its own, under a name.
+    /// Opens a separate connection with the given `application_name`.
     pub(crate) async fn session(&self, application_name: &str) -> tokio_postgres::Client {
         let mut config: tokio_postgres::Config = self.url.parse().unwrap();
         config.application_name(application_name);
@@ -48,7 +48,8 @@ impl Db {
         tokio::spawn(connection);
         client
     }
-    /// A stranger's transaction that has locked the flow's fence row, until it is rolled back.
+    /// Locks the flow's fence row in another client's transaction. The lock is held until that transaction is rolled
+    /// back.
     pub(crate) async fn fence_locked(&self, flow: &str) -> tokio_postgres::Client {
         let stranger = self.session("psql").await;
         let lock = format!("BEGIN; SELECT FROM tenure_flow_fence WHERE flow = '{flow}' FOR UPDATE");

@@ -1,4 +1,4 @@
-//! Sinks against real servers.
+//! Tests the PostgreSQL and MongoDB sinks against real servers.
 
 mod ambiguous;
 mod database;

@@ -1,4 +1,4 @@
-//! The MongoDB sink, against a real `mongod`.
+//! Tests the MongoDB sink against a real `mongod`.
 
 mod conflicts;
 mod documentdb;
@@ -22,10 +22,10 @@ use tokio::runtime::Runtime;
 
 use crate::support::sinks::{Database, open, spec};
 
-/// One for all tests that do it no harm.
+/// A server shared by all tests that do not disrupt it.
 static SERVER: LazyLock<MongoDb> = LazyLock::new(MongoDb::replica_set);
 
-/// A database of one test.
+/// One test's database.
 struct Mongo {
     url: String,
 }
@@ -46,7 +46,7 @@ impl Mongo {
         Mongo { url: format!("{}/{database}?directConnection=true", server.url()) }
     }
 
-    /// What an operator says, and the answer.
+    /// Runs a database command, as an operator would, and returns the response.
     fn command(&self, command: Document) -> Document {
         let ask = async {
             let client = Client::with_uri_str(&self.url).await.unwrap();

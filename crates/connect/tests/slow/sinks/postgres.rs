@@ -1,4 +1,4 @@
-//! The PostgreSQL sink on a real server.
+//! Tests the PostgreSQL sink against a real server.
 
 use std::sync::Arc;
 
@@ -101,7 +101,7 @@ async fn a_decimal_number_keeps_every_digit() {
     let (sink, g) =
         first_claim(open(&sinks("a/1"), &spec("f", db.sink(json!({"n": {"at": "/n", "type": "numeric"}}))))).await;
     let numbers = "0 -0.0 7 1.50 -12345678901234567.89 0.1234567890123456789 0.00001 99999 10000 1e3 1.5E+2 12.345e-6 1e-20 \
-                   123456789012345678901234567890 9999.9999 10000.0001 1e100 0.0000e5";
+        123456789012345678901234567890 9999.9999 10000.0001 1e100 0.0000e5";
     let numbers: Vec<&str> = numbers.split_whitespace().collect();
     let written = write(&sink, &g, 1, batch(numbers.iter().map(|n| [Cell::Number(n)]))).await;
     assert_eq!(written, settled(numbers.len() as u64, 0));
@@ -224,7 +224,7 @@ async fn a_table_that_changes_under_way_is_read_again() {
     db.sql("ALTER TABLE t ALTER COLUMN n TYPE integer");
     assert_eq!(write(&sink, &g, 2, rows(1..2)).await, settled(1, 0));
     db.sql("DROP TABLE t");
-    assert_eq!(write(&sink, &g, 3, rows(2..3)).await, settled(1, 0), "made again");
+    assert_eq!(write(&sink, &g, 3, rows(2..3)).await, settled(1, 0), "the table is created again");
     db.sql("ALTER TABLE t DROP COLUMN n, ADD COLUMN m int");
     let Written::Failed(reason) = write(&sink, &g, 4, rows(3..4)).await else { panic!() };
     assert!(reason.detail.contains("has no column \"n\" (it has m)"), "{reason}");
@@ -310,7 +310,7 @@ async fn fences_and_claims_share_a_statement() {
     let names = (0..100).map(|n| format!("f{n}"));
     let handles: Vec<_> = names.map(|name| (db.handle(&sinks, &name), grant(&name, 1, 1))).collect();
     let (starting, stopping) = handles.split_at(50);
-    // All are asked for before the hub's task has its first turn.
+    // All requests are queued before the hub's task runs for the first time.
     let claims = join_all(starting.iter().map(|(sink, g)| sink.claim(g)));
     let fences = join_all(stopping.iter().map(|(sink, g)| sink.fence(g)));
     let (claims, fences) = tokio::join!(claims, fences);
@@ -373,7 +373,7 @@ async fn a_restart_and_a_crash_of_the_server_are_ridden_through() {
     });
     let goes_on = async || {
         let before = *counted.borrow();
-        eventually("ten more batches are settled", || *counted.borrow() >= before + 10).await;
+        eventually("ten more batches are committed", || *counted.borrow() >= before + 10).await;
     };
     let trouble = async |make: fn(&Postgres)| {
         let own = Arc::clone(&own);

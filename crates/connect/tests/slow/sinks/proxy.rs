@@ -1,4 +1,4 @@
-//! A wire with scissors: forwards bytes between a sink and its server, and cuts where it is told.
+//! A TCP proxy between a sink and its server that can cut the connection at a chosen point of a commit.
 
 use std::{
     net::SocketAddr,
@@ -10,14 +10,14 @@ use tokio::{
     net::{TcpListener, TcpStream},
 };
 
-/// Where to cut, once.
+/// The point at which the proxy cuts the connection.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Cut {
-    /// The last message of a batch does not arrive.
+    /// The last message of a batch does not reach the server.
     BeforeTheLastMessage,
-    /// The last message arrives; its answer does not.
+    /// The last message reaches the server, but the response does not reach the client.
     BeforeItsAnswer,
-    /// The last message arrives, and the server never learns that the client has gone.
+    /// The last message reaches the server, and the server never notices that the client has disconnected.
     LeavingAZombie,
 }
 
@@ -41,18 +41,18 @@ impl Proxy {
         proxy
     }
 
-    /// One more of the next batches is cut.
+    /// Schedules one cut, for an upcoming batch.
     pub(crate) fn cut_once(&self, cut: Cut) {
         self.cut.lock().unwrap().push(cut);
     }
 
-    /// True if the cut has been made.
+    /// Returns true if all scheduled cuts have been made.
     pub(crate) fn has_cut(&self) -> bool {
         self.cut.lock().unwrap().is_empty()
     }
 }
 
-/// How the last message of a batch is recognised.
+/// Byte patterns that identify the last message of a batch, for PostgreSQL and for MongoDB.
 const LAST_MESSAGE: [&[u8]; 2] = [b"SELECT tenure_fence_advance_v1(ARRAY", b"commitTransaction"];
 
 async fn forward(mut client: TcpStream, mut server: TcpStream, cut: Arc<Mutex<Vec<Cut>>>) {
@@ -72,12 +72,12 @@ async fn forward(mut client: TcpStream, mut server: TcpStream, cut: Arc<Mutex<Ve
                 }
                 if where_to == Some(Cut::LeavingAZombie) {
                     drop(client);
-                    // Open until the server itself hangs up.
+                    // Keep the server's connection open until the server closes it.
                     while matches!(server.read(&mut down).await, Ok(1..)) {}
                     return;
                 }
                 if where_to == Some(Cut::BeforeItsAnswer) {
-                    // The server answers when it has committed; nobody hears it.
+                    // Wait for the server's response, which means that it has committed, and discard it.
                     let _answer = server.read(&mut down).await;
                     return;
                 }

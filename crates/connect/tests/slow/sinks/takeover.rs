@@ -1,4 +1,4 @@
-//! Taking a flow over from a process that is frozen, or merely in the way.
+//! Tests taking over a flow from a process that is frozen or that holds a lock on its fence row.
 
 use std::time::{Duration, Instant};
 
@@ -16,7 +16,7 @@ use crate::support::{
     world,
 };
 
-/// What the product promises for a claim against a frozen node.
+/// The maximum time that Tenure guarantees for a claim against a frozen node.
 const CLAIM_MAX: Duration = Duration::from_secs(2);
 
 #[tokio::test(flavor = "multi_thread")]
@@ -26,7 +26,7 @@ async fn a_writer_frozen_within_a_transaction_holds_no_claim_for_two_seconds() {
     let names: Vec<String> = (0..300).map(|n| format!("f{n}")).collect();
     let handles: Vec<_> = names.iter().map(|name| (db.handle(&sinks, name), grant(name, 2, 2))).collect();
     db.handle(&sinks, "f7").claim(&grant("f7", 1, 1)).await.unwrap();
-    // As if the old holder had stopped between the fence and the commit.
+    // Simulate an old holder that froze after updating the fence but before committing.
     let frozen = db.session("tenure/old/1").await;
     frozen
         .batch_execute("BEGIN; INSERT INTO t VALUES (1); UPDATE tenure_flow_fence SET seq = seq + 1 WHERE flow = 'f7'")
@@ -38,7 +38,7 @@ async fn a_writer_frozen_within_a_transaction_holds_no_claim_for_two_seconds() {
         assert_eq!(claim.unwrap().seq, 0);
         assert!(took < CLAIM_MAX, "{took:?}");
     }
-    assert!(frozen.batch_execute("COMMIT").await.is_err(), "the frozen process wakes up and is too late");
+    assert!(frozen.batch_execute("COMMIT").await.is_err(), "the frozen process can no longer commit when it resumes");
     assert_eq!(write(&handles[7].0, &handles[7].1, 1, rows(5..6)).await, settled(1, 0));
     assert_eq!(db.sql("SELECT array_agg(n) FROM t"), "{5}");
 }
@@ -129,7 +129,7 @@ async fn a_strict_write_is_cut_off_when_its_permit_ends_and_never_lands() {
     let Written::Failed(reason) = write(&sink, &g, 1, rows(0..1)).await else { panic!() };
     assert_eq!(reason.code, Code::LeaseDoubtful);
     assert!(start.elapsed() < Duration::from_secs(1), "{:?}", start.elapsed());
-    // The server itself gave up at that moment: no backend of ours is left waiting for the row.
+    // The server also timed out at that moment, so none of our backends is left waiting for the row.
     eventually("the server to give up", || {
         db.sql(
             "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'tenure/a/1' AND wait_event_type = 'Lock'",

@@ -1,4 +1,4 @@
-//! Random flows, and random feeds for them.
+//! Generates random flows and random feeds for them.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use crate::support::spec;
 
 const MAX_LINE: usize = 200;
 
-/// A kind of flow.
+/// The source, codec, position order and sink of a generated flow.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(super) struct Shape {
     source: &'static str,
@@ -57,12 +57,12 @@ impl Shape {
         )
     }
 
-    /// True if the source delivers whole messages, and false for a stream of bytes.
+    /// Returns true if the source delivers complete messages, and false if it delivers a byte stream.
     pub(super) fn has_messages(self) -> bool {
         matches!(self.source, "websocket" | "ingest")
     }
 
-    /// True if no replay may double a row.
+    /// Returns true if a replay must never store a row twice.
     pub(super) fn stores_once(self) -> bool {
         self.order == "increasing" && matches!(self.sink, "sqlite" | "postgres")
     }
@@ -72,24 +72,24 @@ impl Shape {
 pub(super) enum Kind {
     Good,
     Filtered,
-    /// Its position is neither a text nor a number.
+    /// The record's position is neither a string nor a number.
     Unreadable,
     Oversized,
 }
 
 #[derive(Debug)]
 pub(super) struct Record {
-    /// Unique in its feed, unlike the position.
+    /// Identifies the record. Unlike the position, it is unique within the feed.
     pub(super) id: u64,
     pub(super) kind: Kind,
     position: String,
 }
 
-/// The log of an upstream.
+/// All messages that a simulated upstream can send.
 pub(super) struct Feed {
     pub(super) shape: Shape,
     pub(super) messages: Vec<Vec<Record>>,
-    /// Every position is above the one before.
+    /// Whether positions are strictly increasing.
     pub(super) is_in_order: bool,
     line_end: &'static str,
 }
@@ -97,7 +97,7 @@ pub(super) struct Feed {
 impl Feed {
     pub(super) fn draw(shape: Shape, dice: &mut Dice) -> Feed {
         let (is_in_order, spelling) = (dice.below(3) == 0, dice.below(3));
-        // A few feeds outlast the history of fingerprints.
+        // Make a few feeds longer than the history of fingerprints that is used to detect duplicates.
         let length = if dice.below(50) == 0 { 200 } else { 1 + dice.below(20) };
         let (mut id, mut highest) = (0, 5);
         let mut record = |dice: &mut Dice| {
@@ -136,8 +136,9 @@ impl Feed {
         Feed { shape, messages, is_in_order, line_end: ["\n", "\r\n"][dice.below(2) as usize] }
     }
 
-    /// The message at which a new connection starts. A feed with positions replays from the first message with the
-    /// stored one, or from further back. Any other sender repeats what was not `confirmed`.
+    /// Returns the index of the message at which a new connection starts. A feed with positions replays from the first
+    /// message that has the stored position, or from further back. Any other sender repeats the messages that were not
+    /// `confirmed`.
     pub(super) fn resumes_at(&self, position: Option<&str>, confirmed: usize, dice: &mut Dice) -> usize {
         let has_it = |record: &Record| Some(record.position.trim_matches('"')) == position;
         let start = match self.messages.iter().position(|message| message.iter().any(has_it)) {
@@ -160,7 +161,7 @@ impl Feed {
     }
 }
 
-/// The id of the record in a row, or in a rejected record.
+/// Extracts the record's ID from a stored row or a rejected record.
 pub(super) fn id_in(text: &str) -> u64 {
     let id = text.strip_prefix(r#"{"id":"#).and_then(|rest| rest.split(',').next()?.parse().ok());
     id.unwrap_or_else(|| panic!("not a record of the feed: {text}"))

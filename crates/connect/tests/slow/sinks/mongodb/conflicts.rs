@@ -1,4 +1,4 @@
-//! `on_conflict`: records whose key is already in the collection.
+//! Tests `on_conflict`, which handles records whose key is already in the collection.
 
 use mongodb::bson::{Bson, Document, doc};
 use serde_json::{Value, json};
@@ -34,7 +34,7 @@ impl Mongo {
         self.command(doc! { "createIndexes": "t", "indexes": [index] });
     }
 
-    /// The field `v` of every document, in the order of their `_id`.
+    /// Returns the field `v` of every document, ordered by `_id`.
     pub(super) fn values(&self) -> String {
         self.documents("t").iter().map(|it| it.get_str("v").unwrap_or("-")).collect::<Vec<_>>().join(" ")
     }
@@ -46,7 +46,7 @@ impl Mongo {
 
 #[tokio::test]
 async fn skip_keeps_the_first_record_of_a_key_and_update_the_last() {
-    // Names with a dot or a dollar sign are written in another way than the rest.
+    // The sink writes field names that contain a dot or a dollar sign differently from other names.
     for extra in [r#""x": {"$inc": 1, "a.b": 2}"#, r#""a.b": 1"#, r#""$set": {"v": "operator"}"#, r#""": 1"#] {
         for (on_conflict, wanted) in [("skip", "old first old first a b"), ("update", "new last new last a b")] {
             let db = Mongo::on(&SERVER);
@@ -72,7 +72,11 @@ async fn skip_keeps_the_first_record_of_a_key_and_update_the_last() {
             // The driver and the server each generate an `_id` for one of the last two.
             assert_eq!(db.values().replace("b a", "a b"), wanted, "{extra}");
             let stored = db.documents("t");
-            assert_eq!(stored[0].contains_key("mine"), on_conflict == "skip", "a whole record replaces the document");
+            assert_eq!(
+                stored[0].contains_key("mine"),
+                on_conflict == "skip",
+                "an update without mapped fields replaces the whole document"
+            );
             assert!(stored[1].contains_key(extra.split('"').nth(1).unwrap()) && stored[1].len() == 3, "{}", stored[1]);
         }
     }
@@ -113,7 +117,7 @@ async fn a_value_is_never_an_operator_and_a_bad_record_is_rejected_alone() {
             r#"{"_id": [1], "v": "bad"}"#,
             r#"{"_id": 4, "price": 0, "a.b": 1}"#,
             r#"{"_id": 5, "v": "good"}"#,
-            // Its `_id` is new, but its other key is not.
+            // This record's `_id` is new, but its key `k` already exists.
             r#"{"_id": 6, "k": 1, "v": "other"}"#,
         ]);
         let rejected = if on_conflict == "skip" { 4 } else { 5 };

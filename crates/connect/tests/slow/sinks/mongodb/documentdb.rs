@@ -1,4 +1,4 @@
-//! The sink behind a proxy that enforces the documented restrictions of Amazon DocumentDB 5.0.
+//! Tests the sink behind a proxy that enforces the documented restrictions of Amazon DocumentDB 5.0.
 
 use mongodb::{
     Client,
@@ -26,7 +26,7 @@ async fn every_kind_of_write_keeps_to_what_documentdb_supports() {
     assert_eq!((direct.values(), proxy.rejected()), ("update keyless keyless keyless".to_owned(), vec![]));
 }
 
-/// Without this, a proxy that let everything pass would go unnoticed.
+/// Tests the proxy itself. Otherwise a proxy that allowed everything would go unnoticed.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_proxy_rejects_what_documentdb_does_not_support() {
     let proxy = DocumentDb::before(&SERVER);
@@ -55,6 +55,6 @@ async fn the_proxy_rejects_what_documentdb_does_not_support() {
     database.run_command(doc! { "getMore": 1_i64, "collection": "t" }).session(&mut session).await.unwrap_err();
     session.abort_transaction().await.unwrap();
     let wanted = "retryable writes, $set, $$NOW, $binarySize, snapshot reads, causal consistency, \
-                  a missing collection in a transaction, cursors in a transaction";
+        a missing collection in a transaction, cursors in a transaction";
     assert_eq!(proxy.rejected().join(", "), wanted);
 }

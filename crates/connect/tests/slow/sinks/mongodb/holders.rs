@@ -1,4 +1,4 @@
-//! Holders that lose answers, freeze and die.
+//! Tests holders that lose the server's responses, freeze or crash.
 
 use std::{
     process::{Child, Command, Stdio},
@@ -34,7 +34,8 @@ async fn a_commit_whose_answer_is_lost_lands_once() {
     let db = Mongo::on(&SERVER);
     let (proxy, cut_off) = behind_scissors(&SERVER, &db).await;
     let (sink, g) = first_claim(cut_off.handle(&sinks("a/1"), "f")).await;
-    // The driver repeats a commit once by itself; the committer finds out what it cannot.
+    // The driver retries a commit once automatically. After a second cut, the committer must determine the outcome
+    // itself.
     let cuts = [Cut::BeforeTheLastMessage, Cut::BeforeItsAnswer].into_iter().flat_map(|cut| [(cut, 1), (cut, 2)]);
     for (seq, (cut, times)) in (1..).zip(cuts) {
         (0..times).for_each(|_| proxy.cut_once(cut));
@@ -80,7 +81,7 @@ async fn a_strangers_lock_holds_up_the_writes_and_claims_of_one_flow_only() {
 
 const VICTIM: &str = "TENURE_TEST_VICTIM_URL";
 
-/// This test program as a holder that writes numbers until it is fenced.
+/// A child process, running this test binary, that holds the flow and writes numbers until it is fenced off.
 struct Victim(Child);
 
 impl Drop for Victim {
@@ -94,17 +95,17 @@ impl Victim {
         kill_process(Pid::from_child(&self.0), signal).unwrap();
     }
 
-    /// Starts it, and freezes it until that is within a transaction.
+    /// Starts the child process, then repeatedly freezes it until it is caught inside a transaction.
     async fn frozen(db: &Mongo, admin: &Mongo) -> Victim {
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.arg("a_frozen_holder_and_a_killed_one").env(VICTIM, &db.url).stdout(Stdio::null());
         let victim = Victim(command.spawn().unwrap());
-        eventually("it writes", || db.numbers().len() > 200).await;
+        eventually("the child process writes rows", || db.numbers().len() > 200).await;
         let session = db.documents("tenure_flow_fence")[0].get("session").cloned();
         let open = doc! { "aggregate": 1, "cursor": {}, "pipeline": [
             { "$currentOp": { "allUsers": true } }, { "$match": { "type": "idleSession", "lsid.id": session } },
         ] };
-        eventually("it is frozen within a transaction", || {
+        eventually("the child process is frozen inside a transaction", || {
             victim.signal(Signal::STOP);
             let is_within = !admin.list(open.clone()).is_empty();
             if !is_within {
@@ -126,7 +127,7 @@ impl Victim {
                 written => assert_eq!(written, settled(20, 0)),
             }
         }
-        panic!("nobody took over");
+        panic!("no other holder took over");
     }
 }
 
@@ -142,12 +143,19 @@ async fn a_frozen_holder_and_a_killed_one_leave_no_hole_and_nothing_twice() {
         let (sink, g, start) = (db.handle(&sinks("next/2"), "f"), grant("f", 2, 2), Instant::now());
         let found = sink.claim(&g).await.unwrap();
         let took = start.elapsed();
-        assert!(took < Duration::from_secs(20), "the server would end it after a minute: {took:?}");
+        assert!(
+            took < Duration::from_secs(20),
+            "the claim must not wait for the server's one-minute transaction timeout: {took:?}"
+        );
         let next: i64 = found.position.unwrap().0.parse().unwrap();
         assert_eq!(write(&sink, &g, found.seq + 1, rows(next..next + 10)).await, settled(10, 0));
         victim.signal(Signal::CONT);
-        assert_eq!(victim.0.wait().unwrap().success(), signal == Signal::STOP, "who wakes finds itself fenced");
+        assert_eq!(
+            victim.0.wait().unwrap().success(),
+            signal == Signal::STOP,
+            "a resumed holder finds that it is fenced off"
+        );
         assert_eq!(db.numbers(), Vec::from_iter(0..next + 10));
-        println!("figure: a holder {fate} within a transaction: claimed in {took:.2?}; {} rows, each once", next + 10);
+        println!("figure: a holder {fate} inside a transaction: claimed in {took:.2?}; {} rows, each once", next + 10);
     }
 }

@@ -1,4 +1,4 @@
-//! What becomes of records.
+//! Tests how records are stored in MongoDB, and which ones are rejected.
 
 use std::sync::Arc;
 
@@ -99,6 +99,6 @@ async fn only_the_newest_rejected_records_of_a_flow_stay() {
     ] });
     assert_eq!(write(&sink, &g, 1, unreadable(3)).await, settled(0, 3));
     let count = |query| db.command(doc! { "count": "tenure_rejected", "query": query }).get_i32("n").unwrap() as usize;
-    eventually("three have made way", || count(doc! { "flow": "f" }) == ASIDE_KEPT).await;
+    eventually("the three oldest records are pruned", || count(doc! { "flow": "f" }) == ASIDE_KEPT).await;
     assert_eq!(count(doc! { "error": "bad" }), 3);
 }

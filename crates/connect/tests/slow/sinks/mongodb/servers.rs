@@ -1,4 +1,4 @@
-//! Servers that are wrong, slow, hung or replaced.
+//! Tests wrong connection strings, and servers that are slow, hang or fail over.
 
 use std::time::{Duration, Instant};
 
@@ -44,7 +44,7 @@ async fn a_urls_mistakes_are_named_and_its_password_is_not() {
     futures_util::future::join_all(tried).await;
 }
 
-/// Has the server's next insert fail in that way.
+/// Makes the server's next insert fail, using the fail point options in `how`.
 fn spoil_an_insert(server: &MongoDb, mut how: Document) {
     how.insert("failCommands", vec!["insert"]);
     Mongo::admin(server).command(doc! { "configureFailPoint": "failCommand", "mode": { "times": 1 }, "data": how });
@@ -56,7 +56,8 @@ async fn a_slow_server_is_waited_for_and_a_hung_one_is_not() {
     let db = Mongo::on(&server);
     let (sink, g) = first_claim(db.handle(&sinks("a/1"), "f")).await;
     spoil_an_insert(&server, doc! { "blockConnection": true, "blockTimeMS": 10_000 });
-    let says_so = eventually("it says so", || sink.remark().is_some_and(|it| it.code == Code::SinkSlow));
+    let says_so =
+        eventually("the sink reports that it is slow", || sink.remark().is_some_and(|it| it.code == Code::SinkSlow));
     assert_eq!(tokio::join!(write(&sink, &g, 1, rows(0..1)), says_so).0, settled(1, 0));
     assert_eq!(sink.remark(), None);
 
@@ -75,7 +76,7 @@ async fn neither_a_servers_fault_nor_the_end_of_a_permit_sets_a_row_aside_or_sto
     let server = MongoDb::replica_set();
     let db = Mongo::on(&server);
     let (sink, g) = first_claim(db.handle(&sinks("a/1"), "f")).await;
-    // No right, and a full disk.
+    // These are the error codes for a missing privilege and a full disk.
     for code in [13, 14031] {
         spoil_an_insert(&server, doc! { "errorCode": code });
         let written = write(&sink, &g, 1, rows(0..1)).await;
@@ -99,16 +100,19 @@ async fn what_was_settled_outlives_the_primary_whatever_the_url_says() {
     Mongo::admin(&servers[0])
         .command(doc! { "replSetInitiate": { "_id": "rs0", "members": members, "settings": settings } });
     let is = |server: &MongoDb, role| Mongo::admin(server).command(doc! { "hello": 1 }).get_bool(role).unwrap();
-    eventually("all have joined", || servers.iter().all(|it| is(it, "secondary") || is(it, "isWritablePrimary"))).await;
+    eventually("all members have joined the replica set", || {
+        servers.iter().all(|it| is(it, "secondary") || is(it, "isWritablePrimary"))
+    })
+    .await;
     let db = Mongo { url: format!("mongodb://{}/d?w=1&readPreference=secondary", hosts.join(",")) };
     let (sink, start) = (db.handle(&sinks("a/1"), "f"), Instant::now());
     let (mut stored, mut is_killed) = (0, false);
-    // As a pipeline does: after a failure it claims again, and goes on from there.
+    // After a failure, claim again and resume from the stored sequence number, as a pipeline does.
     for epoch in 1.. {
         assert!(start.elapsed() < PATIENCE * 4, "only {stored} are stored");
         let g = grant("f", epoch, 1);
         let Ok(found) = sink.claim(&g).await else { continue };
-        assert!(found.seq >= stored, "{stored} were settled");
+        assert!(found.seq >= stored, "{stored} batches were committed before");
         stored = found.seq;
         while stored < 40 && write(&sink, &g, stored + 1, at("p", rows([stored as i64]))).await == settled(1, 0) {
             stored += 1;
