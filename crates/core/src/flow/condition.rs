@@ -1,5 +1,5 @@
-//! How a flow is doing, as people ask: does it need me? The state tells where a flow is on its way, the reason why; this
-//! follows from both.
+//! A flow's condition, which shows at a glance whether an operator has to act. It is derived from the flow's state and
+//! reason, and decides the colour and the order in which flows are listed.
 
 use std::fmt;
 
@@ -11,28 +11,28 @@ use super::{
 };
 use crate::record::Desired;
 
-/// How a flow is doing, worst first.
+/// The overall health of a flow, ordered from worst to best.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FlowCondition {
-    /// It gets no better before a person has done something.
+    /// The flow has a problem that only an operator can fix. Shown as the flag "needs attention".
     NeedsYou,
-    /// It does not run, and is tried again by itself.
+    /// The flow is not running, and is retried automatically.
     Retrying,
-    /// It runs, and something about it is notable.
+    /// The flow is running, but reports a reason such as `quiet`. Shown as the flag "warning".
     Notable,
-    /// It is on its way to run.
+    /// The flow is being placed on a node or started there.
     Starting,
-    /// It is on its way to stop.
+    /// The flow is suspending or terminating.
     Stopping,
-    /// It is not to run.
+    /// The flow is suspended or terminated.
     Stopped,
-    /// It runs.
+    /// The flow is running normally.
     Running,
 }
 
 impl FlowCondition {
-    /// Every one, worst first.
+    /// All conditions, from worst to best.
     pub const ALL: [FlowCondition; 7] = [
         FlowCondition::NeedsYou,
         FlowCondition::Retrying,
@@ -43,7 +43,7 @@ impl FlowCondition {
         FlowCondition::Running,
     ];
 
-    /// What follows from a flow's state and reason.
+    /// Derives the condition from a flow's desired state, observed state and reason.
     pub fn of(desired: Desired, state: State, reason: Option<&Reason>) -> FlowCondition {
         let code = reason.map(|reason| reason.code);
         if code.is_some_and(Code::needs_person) {
@@ -61,7 +61,7 @@ impl FlowCondition {
         }
     }
 
-    /// True if the flow should run and does not, and not because it is on its way.
+    /// Whether the flow is failing: it needs an operator or is being retried, as opposed to starting up normally.
     pub fn is_down(self) -> bool {
         matches!(self, FlowCondition::NeedsYou | FlowCondition::Retrying)
     }

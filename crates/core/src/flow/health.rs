@@ -1,15 +1,16 @@
-//! What becomes of a flow across its retries and holders: since when it has been down, and what of it is news. A flow
-//! that fails, is tried again and fails is one trouble, however often its state changes.
+//! Tracks a flow's health across retries and holders: how long it has been failing, and which changes are worth an
+//! event. A flow that fails, is retried and fails again counts as one outage, however often its state changes.
 
 use std::time::Duration;
 
 use super::{condition::FlowCondition, reason::Code};
 use crate::moment::Moment;
 
-/// A flow that was down has to run for so long before that is over. Many upstreams take a connection and close it at once.
+/// How long a flow must run before its outage counts as over. Many upstreams accept a connection and close it
+/// immediately, so a successful start is not enough.
 pub const STEADY: Duration = Duration::from_secs(5);
 
-/// How a flow has been doing.
+/// The recent history of one flow: when its outage began, and which condition was last reported.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Health {
     down_since: Option<Moment>,
@@ -18,7 +19,7 @@ pub struct Health {
 }
 
 impl Health {
-    /// Takes in how the flow is doing now; to be asked again every few seconds.
+    /// Records the flow's current condition. Call this every few seconds.
     pub fn observe(&mut self, now: Moment, condition: FlowCondition) {
         match condition {
             FlowCondition::Running | FlowCondition::Notable => {
@@ -35,7 +36,8 @@ impl Health {
         }
     }
 
-    /// True if what was observed last is news. Asked for what is told, and only then.
+    /// Returns whether the condition last observed deserves an event, and if so remembers it as reported. Call this
+    /// only when the event will be published.
     pub fn is_news(&mut self, condition: FlowCondition, code: Option<Code>) -> bool {
         let was_down = self.told.is_some_and(|(told, _)| told.is_down());
         let is_retry = match condition {
@@ -46,7 +48,7 @@ impl Health {
         !is_retry && self.told.replace((condition, code)) != Some((condition, code))
     }
 
-    /// For how long a flow that does not run now has not run well.
+    /// Returns the duration of the current outage, or `None` if the flow is running or was stopped on request.
     pub fn down_for(&self, now: Moment) -> Option<Duration> {
         self.down_since.filter(|_| self.runs_since.is_none()).map(|since| now.since(since))
     }
@@ -60,7 +62,8 @@ mod tests {
     const STARTING: (FlowCondition, Option<Code>) = (FlowCondition::Starting, Some(Code::Starting));
     const RUNNING: (FlowCondition, Option<Code>) = (FlowCondition::Running, None);
 
-    /// Which of these, each a second after the other, are news; and the health at their end.
+    /// Observes the conditions one second apart. Returns the indices of those that deserve an event, and the final
+    /// health.
     fn news(course: &[(FlowCondition, Option<Code>)]) -> (Vec<usize>, Health) {
         let mut health = Health::default();
         let is_news = |(second, (condition, code)): (usize, &(FlowCondition, Option<Code>))| {

@@ -1,4 +1,4 @@
-//! The one list of reasons: why a flow does not run, what is notable about one that does, and why it moved. The
+//! The list of all reason codes: why a flow is not running, why a running flow has a warning, and why a flow moved. The
 //! manual and the command line take each code's meaning and remedy from here.
 
 use std::fmt;
@@ -7,25 +7,25 @@ use serde::{Deserialize, Serialize};
 
 use crate::text::printable;
 
-/// What people are told about a code.
+/// The user-facing description of a reason code.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 pub struct About {
-    /// The code as it appears in the API; stable.
+    /// The code as it appears in the API. It is stable across releases.
     pub code: &'static str,
-    /// What it is called where there is room for a few words.
+    /// A title of a few words, for tables and headings.
     pub title: &'static str,
-    /// What it means.
+    /// An explanation of the code, in full sentences.
     pub meaning: &'static str,
-    /// What a person can do.
+    /// The action that an operator should take.
     pub remedy: &'static str,
 }
 
-/// Everything that people are told, in the order of the manual.
+/// Returns the descriptions of all reason codes and move causes, in the order of the manual.
 pub fn all() -> impl Iterator<Item = About> {
     Code::ALL.iter().map(|code| code.about()).chain(Cause::ALL.iter().map(|cause| cause.about()))
 }
 
-/// Makes an enumeration of such a list, so that no code can be without its sentence and its remedy.
+/// Defines an enum from a list of codes, so that every code has a title, a meaning and a remedy.
 macro_rules! codes {
     ($(#[$doc:meta])* $kind:ident { $($code:ident $text:literal $title:literal $meaning:literal $remedy:literal)+ }) => {
         $(#[$doc])*
@@ -36,10 +36,10 @@ macro_rules! codes {
         }
 
         impl $kind {
-            /// Every one, in the order of the manual.
+            /// All variants, in the order of the manual.
             pub const ALL: &[$kind] = &[$($kind::$code),+];
 
-            /// What people are told about it.
+            /// Returns the title, meaning and remedy of this code.
             pub const fn about(self) -> About {
                 let (code, title, meaning, remedy) =
                     match self { $($kind::$code => ($text, $title, $meaning, $remedy),)+ };
@@ -55,87 +55,87 @@ macro_rules! codes {
 }
 
 codes! {
-    /// The machine-readable reasons. They travel within a [`Reason`] only, which sees to it that every release
-    /// can read them.
+    /// The machine-readable reason codes. Nodes exchange them only inside a [`Reason`], whose encoding ensures that
+    /// every release can read them.
     Code {
-        SourceUnreachable "source_unreachable" "Upstream does not answer"
-            "The upstream refused the connection, could not be resolved, or did not answer."
-            "Look at the upstream and the way to it; the flow tries again by itself."
-        SourceClosed "source_closed" "Upstream hangs up"
+        SourceUnreachable "source_unreachable" "Upstream is unreachable"
+            "The upstream refused the connection or did not respond, or its host name could not be resolved."
+            "Check the upstream and the network path to it. The flow retries automatically."
+        SourceClosed "source_closed" "Upstream closed the connection"
             "The upstream closed the connection."
-            "Wait: the flow connects again by itself. If it happens often, ask the upstream's operator."
-        SourceFailed "source_failed" "Upstream does not keep to its protocol"
-            "The upstream did not keep to what is expected: TLS, HTTP, WebSocket, the `hello`, or a command's exit status."
-            "Compare the flow's `source` with what the upstream asks for; the flow tries again by itself."
-        SourceEnded "source_ended" "Upstream has no more"
-            "The upstream said that the feed is over, and that it is not to be asked again."
-            "Remove the flow, or have it ask once more with `tenure flow restart ID`."
-        SinkUnreachable "sink_unreachable" "Sink does not answer"
-            "The sink cannot be reached, or did not answer in time."
-            "Look at the database; the flow tries again by itself. `--force` stops a flow whose sink is gone for good."
-        SinkRefuses "sink_refuses" "Sink refuses the rows"
-            "The sink answers and refuses: a right, a table or a column is missing, or has the wrong type."
-            "Mend the table, its columns or the rights on it; the flow tries again by itself. `--force` stops it without the sink's word."
+            "The flow reconnects automatically. If this happens often, contact the upstream's operator."
+        SourceFailed "source_failed" "Upstream protocol error"
+            "The upstream did not behave as expected: TLS, HTTP, the WebSocket protocol or the `hello` exchange failed, or a command exited with an error."
+            "Check that the flow's `source` matches what the upstream requires. The flow retries automatically."
+        SourceEnded "source_ended" "Upstream ended the feed"
+            "The upstream reported that the feed has ended and that clients must not reconnect."
+            "Remove the flow, or run `tenure flow restart ID` to connect again."
+        SinkUnreachable "sink_unreachable" "Sink is unreachable"
+            "The sink cannot be reached, or did not respond in time."
+            "Check the database. The flow retries automatically. To stop a flow whose sink is permanently gone, use `--force`."
+        SinkRefuses "sink_refuses" "Sink rejects writes"
+            "The sink is reachable but rejects the flow's writes: a privilege, a table or a column is missing, or a column has the wrong type."
+            "Fix the table, its columns or its privileges. The flow retries automatically. To stop the flow without the sink's confirmation, use `--force`."
         SecretMissing "secret_missing" "Secret is missing"
-            "A variable or a file that the flow names is not there on its node, or flows may not use it."
-            "Give it to every node that may run the flow. Variables count from the node's next start, files at once. If it is gone for good, `--force` stops the flow."
+            "An environment variable or a file that the flow refers to is missing on its node, or flows are not allowed to read it."
+            "Provide the secret on every node that may run the flow. A file takes effect immediately, and a variable when the node restarts. To stop a flow whose secret is permanently gone, use `--force`."
         ExecNotListed "exec_not_listed" "Command is not allowed"
-            "The command is not listed in the `tenure.toml` of the flow's node."
-            "List it on every node that may run the flow, and restart these nodes."
+            "The flow's `exec` command is not listed in `tenure.toml` on its node."
+            "Add the command to `tenure.toml` on every node that may run the flow, and restart those nodes."
         Panicked "panicked" "Pipeline crashed"
-            "The flow's pipeline failed by a fault of Tenure; other flows are not concerned."
-            "Report it with the node's log; the flow starts again by itself."
-        Stuck "stuck" "Pipeline hangs"
-            "A pipeline did not end when it was told to, and was left behind. Its sink refuses what it still writes."
-            "Restart the node when it suits, and report it with the node's log; the flow goes on meanwhile."
-        Quiet "quiet" "Connected, but nothing comes"
-            "The connection is open, and no record has come for longer than the flow's `freshness`."
-            "Ask the upstream's operator, or raise `freshness` if such a silence is usual."
-        BadRecords "bad_records" "Bad records are set aside"
-            "Records were set aside in the last minute; the flow goes on."
-            "Read them, with their errors, in the sink's table `tenure_rejected`. For `http` and `stdout` they are in `rejected/` in the node's data directory."
-        Paced "paced" "Waits for its turn"
-            "It waits for its turn: starts per second, an upstream's connections, or a node's open files are limited."
-            "Wait; the reason says which limit it is."
-        NoNode "no_node" "No node fits"
-            "No node can take the flow: none has the labels, or the room, or those that would do take no flows."
-            "`tenure node ls` shows labels, cordons and what each node has; `tenure plan` what the planner would do."
-        LeaseDoubtful "lease_doubtful" "Node is cut off from the store"
-            "The store has not confirmed the node's session lately. This flow may have no second reader, so it stops."
-            "`tenure cluster status` shows whether the store answers; the flow goes on by itself when it does."
-        CoordStoreRegressed "COORD_STORE_REGRESSED" "Another cluster may run it"
-            "The sink knows a later holder than the cluster: the store went back in time, or another cluster runs it."
-            "Nothing is written until you make sure that no other cluster runs it, and say `tenure flow restart ID`."
-        Fenced "fenced" "A later holder has taken over"
-            "The sink refused a write of this node because a later holder has claimed the flow."
-            "Nothing to do: the later holder goes on."
-        Starting "starting" "On its way"
-            "The flow is on its way to a node, or being opened there."
-            "Wait a few seconds. If it lasts, look at `tenure cluster status` and `tenure node ls`."
-        Stopping "stopping" "Being ended"
-            "The flow is being ended: to stop, to move, or to start anew."
+            "The flow's pipeline crashed because of a bug in Tenure. Other flows are not affected."
+            "Report the bug, and include the node's log. The flow restarts automatically."
+        Stuck "stuck" "Pipeline is stuck"
+            "A pipeline did not shut down when it was asked to, and was abandoned. The sink rejects any further writes from that pipeline."
+            "Restart the node when convenient, and report the bug with the node's log. The flow continues in the meantime."
+        Quiet "quiet" "Connected, but no records"
+            "The connection is open, but no record has arrived for longer than the flow's `freshness` setting allows."
+            "Contact the upstream's operator, or raise `freshness` if such pauses are normal for this feed."
+        BadRecords "bad_records" "Records are being rejected"
+            "Some records were rejected in the last minute. The flow keeps running."
+            "Look up the records and their errors in the sink's `tenure_rejected` table. For `http` and `stdout` sinks, they are under `rejected/` in the node's data directory."
+        Paced "paced" "Queued to start"
+            "The flow is queued behind a limit on starts per second, on connections to its upstream, or on the node's open files."
+            "Wait for the flow to start. The reason's detail names the limit."
+        NoNode "no_node" "No eligible node"
+            "No node can take the flow: none has the required labels or spare capacity, or the matching nodes are not accepting flows."
+            "Run `tenure node ls` to see each node's labels, cordon and flow count, and `tenure plan` to see where flows would be placed."
+        LeaseDoubtful "lease_doubtful" "Node lost contact with the store"
+            "The store has not confirmed the node's lease recently. The flow is strict (it must never have two readers), so the node has stopped it."
+            "Run `tenure cluster status` to check the store. The flow restarts automatically once the store responds."
+        CoordStoreRegressed "COORD_STORE_REGRESSED" "Another cluster may be running the flow"
+            "The sink holds a newer fencing token than the cluster does. Either the store was rolled back, or another cluster is running the flow."
+            "Make sure that no other cluster is running the flow, then run `tenure flow restart ID`. Nothing is written until then."
+        Fenced "fenced" "Another node has taken over"
+            "The sink rejected a write from this node because a newer holder has claimed the flow."
+            "No action is needed. The flow continues on its new holder."
+        Starting "starting" "Flow is starting"
+            "The flow is being assigned to a node, or that node is starting it."
+            "Wait a few seconds. If the flow does not start, check `tenure cluster status` and `tenure node ls`."
+        Stopping "stopping" "Pipeline is shutting down"
+            "The flow's pipeline is shutting down so that the flow can be suspended, terminated, moved or restarted."
             "Wait a few seconds."
         Completed "completed" "Feed is complete"
-            "The feed has ended as it should, and its sink has all of it."
-            "Nothing to do; `tenure flow resume ID` asks for what has come since."
-        Forced "forced" "Stopped by force"
-            "The flow was stopped with `--force`, and a sink did not confirm that nothing enters it any more."
-            "When the sink answers again, stop the flow once more without `--force`."
-        NoNews "no_news" "Its node is silent"
-            "The flow's node has said nothing lately, or its session has ended."
-            "See `tenure cluster status`. If the node is gone, the flow moves to another one, but only while the cluster has quorum."
+            "The feed ended normally, and all of its records are in the sink."
+            "No action is needed. Run `tenure flow resume ID` to fetch any records that were added since."
+        Forced "forced" "Stop was forced"
+            "The flow was stopped with `--force`, and a sink did not confirm the stop. Late writes may still reach that sink."
+            "When the sink is reachable again, repeat the suspend or terminate command without `--force`."
+        NoNews "no_news" "Node is not reporting"
+            "The flow's node has not sent a status report recently, or its session has ended."
+            "Run `tenure cluster status`. If the node is down, the flow moves to another node, provided that the cluster has quorum."
         SinkSlow "sink_slow" "Sink is slower than the feed"
-            "The sink takes records more slowly than the feed brings them, and the feed waits."
-            "Look at the load and the locks of the database."
-        RepeatsOnly "repeats_only" "Only repeats come"
-            "All that comes is at or below the stored position, and is dropped."
-            "Wait if the feed repeats its past. If it counts anew, say `tenure flow restart ID --from-start`."
-        CountsAnew "counts_anew" "Feed counts from the start again"
-            "The feed's numbering started again on the same connection, so its records look like repeats and are rejected."
-            "Name the `session` in the codec's position, or say `tenure flow restart ID --from-start`."
-        Notice "notice" "Runs, but perhaps not as meant"
-            "The flow runs, but perhaps not as meant: records lack their position, a column stays empty, a table is unlogged, a `where` never fits."
-            "Read the reason, and change the document or the table if it is right."
+            "The sink accepts records more slowly than the feed delivers them, so reading is being held back."
+            "Check the database's load and locks."
+        RepeatsOnly "repeats_only" "Only duplicate records"
+            "Every incoming record is at or below the stored position, and is dropped as a duplicate."
+            "If the upstream is replaying old records, wait for it to catch up. If the feed has restarted its numbering, run `tenure flow restart ID --from-start`."
+        CountsAnew "counts_anew" "Feed restarted its numbering"
+            "The feed restarted its numbering on the same connection, so its records look like duplicates and are rejected."
+            "Set `session` in the codec's `position` to the field that identifies the feed session, or run `tenure flow restart ID --from-start`."
+        Notice "notice" "Possible misconfiguration"
+            "The flow is running, but may be misconfigured: for example, records lack their position, a column is always empty, a table is unlogged, or a `where` filter never matches."
+            "Read the reason's detail. If the behaviour is not intended, change the flow document or the table."
         Incomplete "incomplete" "Feed ended with undelivered records"
             "A finite feed has ended, but some of its records could not be read and were not sent to the receiver."
             "Fix the feed or the codec and run `tenure flow restart ID`, or accept the gap with `tenure flow terminate ID`."
@@ -143,48 +143,48 @@ codes! {
 }
 
 codes! {
-    /// Why a flow came to its node.
+    /// The reason why a flow was assigned to its current node.
     Cause {
         New "new" "First start"
-            "Moved: it had no node before."
-            "Nothing to do."
-        HolderGone "holder_gone" "Its node was gone"
-            "Moved: the session of its former node ended, or its process was gone."
-            "Look at that node's log, and at its host."
+            "The flow was placed on a node for the first time."
+            "No action is needed."
+        HolderGone "holder_gone" "Previous node was lost"
+            "The flow moved because its previous node's session ended or its process died."
+            "Check the previous node's log and its host."
         Resumed "resumed" "Resumed"
-            "Moved: it had been stopped, and was to run again."
-            "Nothing to do."
-        Released "released" "Its node let it go"
-            "Moved: its former node had let it go."
-            "Nothing to do."
-        Draining "draining" "Its node was drained"
-            "Moved: its former node was drained, or told to end."
-            "Nothing to do; `tenure node uncordon NODE` lets a drained node take flows again."
-        Balance "balance" "Evened out"
-            "Moved: its former node had more than its share."
-            "Nothing to do."
-        Busy "busy" "Traded with a busy node"
-            "Moved: a busy node gave a loud flow for a quiet one."
-            "Nothing to do; add a node if `tenure node ls` shows all of them busy."
-        Requirement "requirement" "Its node did not fit any more"
-            "Moved: its former node no longer satisfied the flow's `placement.require`, or lacked a secret or a route to the sink."
-            "Nothing to do, unless a label was changed by mistake or `tenure cluster status` names the node."
-        Asked "asked" "Somebody asked for it"
-            "Moved: somebody asked for this node with `tenure flow move`."
-            "Nothing to do."
-        Close "close" "Only its fence was raised"
-            "Moved: this node only raises the sink's fence, because the former one did not confirm a stop."
-            "Nothing to do."
+            "The flow was placed on a node because it was resumed after a stop."
+            "No action is needed."
+        Released "released" "Previous node released the flow"
+            "The flow moved because its previous node released it."
+            "No action is needed."
+        Draining "draining" "Previous node was drained"
+            "The flow moved because its previous node was drained or shut down."
+            "No action is needed. Run `tenure node uncordon NODE` to let a drained node take flows again."
+        Balance "balance" "Rebalanced"
+            "The flow moved because its previous node had more than its share of flows."
+            "No action is needed."
+        Busy "busy" "Swapped to relieve a busy node"
+            "The flow moved because a high-traffic flow on a busy node was swapped with a low-traffic flow on another node."
+            "No action is needed. Add a node if `tenure node ls` shows that all nodes are busy."
+        Requirement "requirement" "Previous node became ineligible"
+            "The flow moved because its previous node no longer satisfied `placement.require`, or lacked a secret or a route to the sink."
+            "No action is needed, unless a label was changed by accident or `tenure cluster status` reports a problem with the node."
+        Asked "asked" "Moved on request"
+            "The flow moved because an operator chose this node with `tenure flow move`."
+            "No action is needed."
+        Close "close" "Assigned only to complete a stop"
+            "The previous node did not confirm a stop, so this node raises the fence in the sink to block further writes. It does not run the flow."
+            "No action is needed."
     }
 }
 
 impl Code {
-    /// The code with that name, however a program spells it: some write `coord_store_regressed`.
+    /// Looks up a code by name, ignoring case: some programs write `COORD_STORE_REGRESSED` in lower case.
     pub fn named(name: &str) -> Option<Code> {
         Code::ALL.iter().copied().find(|code| code.as_str().eq_ignore_ascii_case(name))
     }
 
-    /// True if nothing gets better before a person has done something.
+    /// Whether the problem persists until an operator acts.
     pub fn needs_person(self) -> bool {
         match self {
             Code::SinkRefuses
@@ -217,7 +217,7 @@ impl Code {
         }
     }
 
-    /// Itself, or the nearest one that the first release (0.1.0) knows.
+    /// Returns this code if release 0.1.0 knows it, and otherwise the closest code that 0.1.0 knows.
     fn nearest(self) -> Code {
         match self {
             Code::SourceEnded | Code::Completed => Code::SourceClosed,
@@ -229,20 +229,20 @@ impl Code {
     }
 }
 
-/// Why a flow that should run does not, or what is notable about one that does. The code is
-/// stable; the detail is for people.
+/// The reason why a flow that should be running is not, or a warning about a running flow. The code is stable across
+/// releases; the detail is free text.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(from = "Told", into = "Told")]
 pub struct Reason {
     /// Machine-readable, such as `source_unreachable`.
     pub code: Code,
-    /// One sentence that names the place and, where there is one, the remedy.
+    /// One sentence that says what went wrong and where, with a remedy if there is one.
     pub detail: String,
 }
 
-/// A reason as nodes tell it each other. The first release drops a whole report for one code that it
-/// does not know. So a later code goes under the nearest that it does know, and by its own name beside it,
-/// where one that is not known is no error.
+/// The wire format of a [`Reason`]. Release 0.1.0 drops an entire status report if it contains an unknown code. A newer
+/// code is therefore sent as the closest code that 0.1.0 knows, with its real name in `exact`, where unknown names are
+/// ignored.
 #[derive(Serialize, Deserialize)]
 struct Told {
     code: Code,
@@ -265,7 +265,7 @@ impl From<Told> for Reason {
 }
 
 impl Reason {
-    /// A reason with its detail. The detail may quote an upstream, so its control characters are escaped.
+    /// Creates a reason. The detail may quote an upstream, so its control characters are escaped.
     pub fn new(code: Code, detail: impl Into<String>) -> Reason {
         Reason { code, detail: printable(&detail.into()).into_owned() }
     }
@@ -285,7 +285,7 @@ mod tests {
 
     use super::*;
 
-    /// What release 0.1.0 reads.
+    /// The reason codes that release 0.1.0 can read.
     #[derive(Deserialize, Debug)]
     #[serde(rename_all = "snake_case")]
     enum ReleasedCode {
