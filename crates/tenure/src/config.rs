@@ -1,5 +1,5 @@
-//! What a node is told at start: flags, then `TENURE_<NAME>` variables, then `tenure.toml`, then
-//! defaults. [`RawConfig`] is as given; [`Config`] can only be right.
+//! A node's settings. In order of precedence, they come from flags, `TENURE_<NAME>` environment variables,
+//! `tenure.toml` and defaults. [`RawConfig`] holds them as given, and [`Config`] after validation.
 
 mod director;
 mod dps;
@@ -35,136 +35,138 @@ use crate::identity::{
     secret::{SecretSource, Secrets, VARIABLE},
 };
 
-/// What a node does.
+/// The role of a node in the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// Keeps the cluster's truth and runs flows.
+    /// Keeps the store (the cluster's state) and runs flows.
     All,
-    /// Keeps the cluster's truth, runs no flows.
+    /// Keeps the store, but runs no flows.
     Server,
-    /// Runs flows; uses the store through any server, and never votes.
+    /// Only runs flows. It accesses the store through a server, and does not count towards quorum.
     Worker,
 }
 
-/// How log lines are written.
+/// The format of log lines.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, ValueEnum, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     #[default]
     Text,
     /// One JSON object per line.
     Json,
 }
 
-/// A configuration that can only be right.
+/// A node's validated settings.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Config {
     /// The data directory.
     pub data: PathBuf,
     /// The node's name.
     pub name: NodeName,
-    /// Where the HTTP API answers; port 0 means any free one.
+    /// The listen address of the HTTP API. Port 0 selects any free port.
     pub api: SocketAddr,
-    /// Where peers are answered; port 0 means any free one.
+    /// The listen address for traffic between nodes. Port 0 selects any free port.
     pub peer: SocketAddr,
-    /// The host that others are told; none: the address that is bound to.
+    /// The host that is advertised to other nodes and clients, or `None` to advertise the listen address.
     pub advertise: Option<String>,
     /// Peer addresses (`host:port`) of nodes of the cluster to join.
     pub join: Vec<String>,
-    /// So many fresh servers found a cluster.
+    /// The number of new servers that must find each other before they bootstrap a cluster.
     pub bootstrap_expect: Option<usize>,
-    /// How long an address in `join` must be silent before a new cluster is bootstrapped without it.
+    /// How long an address in `join` must be unresponsive before a new cluster is bootstrapped without it.
     pub bootstrap_timeout: Duration,
-    /// True if the node's disk ends with it.
+    /// Whether the node's disk is deleted when the node shuts down.
     pub ephemeral: bool,
-    /// True if a new cluster is to be founded from what this server has.
+    /// Whether to bootstrap a new cluster from this server's copy of the store.
     pub force_new_cluster: bool,
-    /// What the node does.
+    /// Whether the node keeps the store, runs flows, or both.
     pub role: Role,
-    /// Where the cluster keeps its truth.
+    /// The storage backend for the cluster's state.
     pub store: StoreKind,
-    /// For `placement.require`.
+    /// The node's labels, which flows select with `placement.require`.
     pub labels: BTreeMap<String, String>,
-    /// The most weight it takes; none means no limit.
+    /// Maximum total weight of the flows on this node, or `None` for no limit.
     pub capacity: Option<u64>,
-    /// Files or directories of flow documents that are applied at start.
+    /// Files or directories with flow documents to apply at startup.
     pub flows: Vec<String>,
-    /// Directors, and documents that list some.
+    /// The URLs of directors, or of documents that list directors.
     pub directors: Vec<BaseUrl>,
-    /// Where the cluster's secret is, if it has one.
+    /// The source of the cluster's secret, if it has one.
     pub secret: Option<SecretSource>,
-    /// Certificates that people made themselves.
+    /// TLS certificate files supplied by the operator.
     pub certificates: Option<Files>,
-    /// True if addresses that other machines can reach were allowed.
+    /// Whether other machines may connect without TLS and authentication.
     pub insecure: bool,
-    /// Which log lines are written.
+    /// The log filter, such as `info` or `tenure=debug`.
     pub log: String,
-    /// How they are written.
+    /// The format of log lines.
     pub log_format: LogFormat,
-    /// How many flows it starts per second.
+    /// Maximum number of flows that the node starts per second.
     pub starts_per_second: u32,
-    /// The numbers of the session protocol; T1 to T3 hold.
+    /// The timing of the session protocol, already validated by [`Timing::check`].
     pub timing: Timing,
     /// Commands that `exec` sources may run, by name.
     pub exec: BTreeMap<String, Vec<String>>,
-    /// How many new connections the flows' upstreams accept, by `host` or `host:port`.
+    /// Rate limits on new connections to upstreams, keyed by `host` or `host:port`.
     pub connection_limits: BTreeMap<String, Limit>,
-    /// The variables and directories that flows and catalogs may use.
+    /// The environment variables and directories that flows and catalogs may read.
     pub flow_access: FlowAccess,
-    /// See [`Settings::trade_every`].
+    /// How long load is measured before flows are swapped off busy nodes; see [`Settings::trade_every`].
     pub trade_every: Duration,
-    /// The data plane; servers only heed it.
+    /// The dataspace data plane's settings. Workers ignore them.
     pub dps: DpsConfig,
-    /// What the node's operator should know, though it can run.
+    /// Problems that do not prevent startup, to be logged as warnings.
     pub warnings: Vec<String>,
 }
 
-/// Where a node's API is, and what callers need.
+/// The subset of a node's settings that a client on the same machine needs to call its API.
 pub struct OwnApi {
-    /// Where it listens.
+    /// The listen address of the HTTP API.
     pub api: SocketAddr,
-    /// Where the cluster's secret is, if it has one.
+    /// The source of the cluster's secret, if it has one.
     pub secret: Option<SecretSource>,
-    /// True if callers without it are taken, too.
+    /// Whether the API accepts callers without TLS and an API token.
     pub insecure: bool,
 }
 
-/// Where the API answers unless asked otherwise.
+/// The default listen address of the HTTP API.
 const API: SocketAddr = SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::LOCALHOST, 7070));
-/// Where data are kept unless asked otherwise.
+/// The default data directory.
 const DATA: &str = "./tenure-data";
-/// What is logged unless asked otherwise: the consensus library tells of itself what concerns nobody.
+/// The default log filter. It silences the Raft library, whose messages are of no use to operators.
 const LOG: &str = "info,openraft=off";
-/// The default of `--bootstrap-timeout`. It is long, because bootstrapping beside a live cluster makes two clusters.
+/// The default of `--bootstrap-timeout`. It is long, because bootstrapping while the old cluster is still alive would
+/// create two clusters.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(10 * 60);
-/// The most starts per second that make sense; beyond it pacing does nothing.
+/// Upper limit for `--starts-per-second`. Pacing has no effect beyond this rate.
 const STARTS_MAX: u32 = 1_000_000;
 
 impl RawConfig {
-    /// Completes it with what the host knows of itself, and checks everything.
+    /// Fills in settings from the host's metadata (on Amazon ECS), validates them, and warns about an unsuitable data
+    /// directory.
     ///
     /// # Errors
-    /// As [`RawConfig::check`].
+    /// The same as for [`RawConfig::check`].
     pub fn on_this_host(mut self) -> Result<Config, Vec<String>> {
         let unknown = ecs::complete(&mut self).err();
         let mut config = self.check()?;
         config.warnings.extend(unknown);
         if Disk::under(&config.data) == Disk::Network {
             config.warnings.push(format!(
-                "data directory {} is on a network file system, which may lose what it has confirmed, and lets two nodes have one directory; \
-                 use a local disk",
+                "data directory {} is on a network file system, which may lose acknowledged writes and may \
+                 let two nodes use the same directory; use a local disk",
                 config.data.display()
             ));
         }
         Ok(config)
     }
 
-    /// Only what others than the node need, if the rest is its own affair.
+    /// Validates and returns only the settings that a local client needs, ignoring problems with the others.
     ///
     /// # Errors
-    /// What is wrong with that.
+    /// Returns the problems with those settings.
     pub fn own_api(self) -> Result<OwnApi, Vec<String>> {
         let mut wrong = Vec::new();
         let api = address("api", self.api.as_deref(), API, &mut wrong);
@@ -173,15 +175,15 @@ impl RawConfig {
         if wrong.is_empty() { Ok(OwnApi { api, secret, insecure }) } else { Err(wrong) }
     }
 
-    /// Checks everything.
+    /// Validates all settings.
     ///
     /// # Errors
-    /// All complaints at once, each naming the setting and what would be right.
+    /// Returns all problems at once. Each one names the setting and says how to fix it.
     pub fn check(self) -> Result<Config, Vec<String>> {
         self.check_at(name::address_of_host)
     }
 
-    /// The same on a host that others find where `host` says.
+    /// Like [`RawConfig::check`], with `host` supplying the address at which other machines reach this one.
     fn check_at(mut self, host: impl FnOnce() -> Option<IpAddr>) -> Result<Config, Vec<String>> {
         let mut wrong = Vec::new();
         let insecure = self.insecure.unwrap_or(false);
@@ -194,8 +196,9 @@ impl RawConfig {
         for (setting, address) in [("api", api), ("peer", peer)] {
             if !address.ip().is_loopback() && !insecure && secret.is_none() {
                 wrong.push(format!(
-                    "{setting}: {address} can be reached from other machines, and whoever reaches it commands the cluster. Give all nodes \
-                     one secret in {VARIABLE} (`openssl rand -hex 32` makes one), use a loopback address, or say --insecure if the network \
+                    "{setting}: {address} is reachable from other machines, and anyone who can connect could \
+                     control the cluster. Give all nodes the same secret in {VARIABLE} (generate one with \
+                     `openssl rand -hex 32`), use a loopback address, or pass --insecure if the network \
                      itself is protected"
                 ));
             }
@@ -203,7 +206,8 @@ impl RawConfig {
         let certificates = certificates([self.tls_cert.take(), self.tls_key.take(), self.tls_ca.take()], &mut wrong);
         if certificates.is_some() && secret.is_none() {
             wrong.push(format!(
-                "tls-cert: tokens are signed with the cluster's secret, so give all nodes one in {VARIABLE}, too"
+                "tls-cert: API tokens are signed with the cluster's secret, so also give all nodes the same \
+                 secret in {VARIABLE}"
             ));
         }
         let name = match &self.name {
@@ -217,49 +221,58 @@ impl RawConfig {
         let join = self.join.unwrap_or_default();
         wrong.extend(join.iter().filter(|a| !is_host_port(a)).map(|a| format!("join: {a:?} is not host:port")));
         if role == Role::Worker && join.is_empty() && !store.names_servers() {
-            wrong.push("role: a worker keeps no store of its own; name servers with --join".to_owned());
+            wrong.push("role: a worker has no store of its own; specify the cluster's servers with --join".to_owned());
         }
         if store.names_servers() {
             let given = [
-                // A worker that is told where servers are need not ask the database.
+                // A worker may use --join, so that it does not have to look the servers up in the database.
                 ("join", role != Role::Worker && !join.is_empty()),
                 ("bootstrap-expect", self.bootstrap_expect.is_some()),
                 ("force-new-cluster", self.force_new_cluster),
             ];
             wrong.extend(given.iter().filter(|(_, given)| *given).map(|(setting, _)| {
-                format!("{setting}: servers that keep their store in a database find each other there; leave --{setting} out")
+                format!(
+                    "{setting}: not used with a database store, because servers find each other through the \
+                     database; remove --{setting}"
+                )
             }));
         }
         match self.bootstrap_expect {
             Some(_) if store.names_servers() => (),
-            Some(0) => wrong.push("bootstrap-expect: no server founds no cluster; give the number of servers".to_owned()),
+            Some(0) => wrong.push("bootstrap-expect: must be at least 1; set it to the number of servers".to_owned()),
             Some(expect) if expect > 1 && join.is_empty() => wrong.push(format!(
-                "bootstrap-expect: {expect} servers cannot find each other; name them with --join, on each of them alike"
+                "bootstrap-expect: {expect} servers cannot find each other without --join; give every server \
+                 the same --join addresses"
             )),
             Some(_) | None => (),
         }
         if self.force_new_cluster && !store.names_servers() && (role == Role::Worker || store == StoreKind::Memory) {
-            wrong.push("force-new-cluster: this node keeps nothing that a cluster could go on from".to_owned());
+            wrong.push(
+                "force-new-cluster: this node has no stored cluster state from which to bootstrap a new cluster"
+                    .to_owned(),
+            );
         }
         if role == Role::Worker && self.flows.as_ref().is_some_and(|flows| !flows.is_empty()) {
             wrong.push(
-                "flows: a worker keeps no flows of its own; `tenure apply` them, or give them to a server".to_owned(),
+                "flows: a worker cannot apply flows at startup; use `tenure apply`, or pass --flows to a server"
+                    .to_owned(),
             );
         }
         if store == StoreKind::Memory && !join.is_empty() {
             wrong.push(
-                "store: the memory store is one process alone; drop --join, or use the embedded store".to_owned(),
+                "store: the memory store supports only a single node; remove --join, or use the embedded store"
+                    .to_owned(),
             );
         }
         if self.advertise.as_deref().is_some_and(|host| host.is_empty() || host.contains(['/', ' '])) {
-            wrong.push("advertise: give a host name or an IP address, without a port".to_owned());
+            wrong.push("advertise: expected a host name or an IP address, without a port".to_owned());
         }
         if self.advertise.is_none() && (api.ip().is_unspecified() || peer.ip().is_unspecified()) {
             self.advertise = host().map(|address| address.to_string());
             if self.advertise.is_none() {
                 wrong.push(
-                    "advertise: an address that means every interface cannot be told to others, and this host's name leads to none; say the \
-                     host under which they reach this node"
+                    "advertise: the node listens on all interfaces, and this host's name does not resolve to \
+                     an address that others can reach; set --advertise to this node's host name or IP address"
                         .to_owned(),
                 );
             }
@@ -269,7 +282,10 @@ impl RawConfig {
             wrong.push(format!("starts-per-second: {starts_per_second} is out of range; it must be 1 to {STARTS_MAX}"));
         }
         if self.capacity == Some(0) {
-            wrong.push("capacity: 0 would take no flow at all; use --role server for that".to_owned());
+            wrong.push(
+                "capacity: a node with capacity 0 could not run any flow; use --role server for a node without flows"
+                    .to_owned(),
+            );
         }
         let log = self.log.map_or_else(|| LOG.to_owned(), |log| levels(&log));
         if let Err(error) = tracing_subscriber::EnvFilter::try_new(&log) {
@@ -279,7 +295,9 @@ impl RawConfig {
         let directors = noted(directors.map_err(|why| format!("directors: {why}")), Vec::new(), &mut wrong);
         let trade_every = self.trade_every.map_or(Settings::default().trade_every, |span| span.0);
         if trade_every < Duration::from_secs(2) {
-            wrong.push("trade-every: nothing can be measured in less than 2s".to_owned());
+            wrong.push(
+                "trade-every: must be at least 2s, because load cannot be measured over a shorter time".to_owned(),
+            );
         }
         let dps =
             if role == Role::Worker { RawDps::default() } else { self.dps }.check(certificates.is_some(), &mut wrong);
@@ -340,7 +358,7 @@ impl RawConfig {
             election_max: or(self.election_max, known.election_max),
             ..known
         };
-        // In this order, because the default RPC timeout depends on the validity.
+        // Set `valid` first, because the default RPC timeout depends on it.
         timing.valid = or(self.session_valid, timing.default_valid());
         timing.rpc_timeout = or(self.rpc_timeout, timing.default_rpc_timeout());
         timing
@@ -348,7 +366,7 @@ impl RawConfig {
 }
 
 impl Config {
-    /// The address (`host:port`) that others are told for one that was bound here.
+    /// Returns the `host:port` to advertise for a socket that is bound to `bound`.
     pub fn told(&self, bound: SocketAddr) -> String {
         match &self.advertise {
             Some(host) if host.contains(':') => format!("[{host}]:{}", bound.port()),
@@ -357,35 +375,35 @@ impl Config {
         }
     }
 
-    /// The hosts as which others may call its API.
+    /// Returns the host names and addresses under which clients may call the node's API.
     pub fn names(&self) -> Vec<String> {
         let own = (!self.api.ip().is_unspecified()).then(|| self.api.ip().to_string());
         let known = self.advertise.iter().cloned().chain(own);
         known.chain([rustix::system::uname().nodename().to_string_lossy().into_owned()]).collect()
     }
 
-    /// True if callers of its API need TLS and a token.
+    /// Whether the API requires TLS and an API token.
     pub fn is_protected(&self) -> bool {
         self.secret.is_some() && !self.api_is_loopback() && !self.insecure
     }
 
-    /// The URL that clients are sent to, for an API that was bound there.
+    /// Returns the URL to advertise to clients for an API that is bound to `bound`.
     ///
     /// # Errors
-    /// The advertised host is none.
+    /// Fails if the advertised host is not valid in a URL.
     pub fn url(&self, bound: SocketAddr) -> Result<BaseUrl, String> {
         let scheme = if self.is_protected() { "https" } else { "http" };
         BaseUrl::new(&format!("{scheme}://{}", self.told(bound))).map_err(|why| format!("advertise: {why}"))
     }
 
-    /// True if the API's address can be reached from this machine alone.
+    /// Whether the API is reachable only from this machine.
     pub fn api_is_loopback(&self) -> bool {
         self.api.ip().is_loopback()
     }
 }
 
-/// Takes the value, or notes the complaint and goes on with a stand-in, so that all complaints
-/// are told at once.
+/// Returns the value, or records the problem and returns a fallback, so that validation can continue and report all
+/// problems at once.
 fn noted<T>(value: Result<T, String>, stand_in: T, wrong: &mut Vec<String>) -> T {
     value.unwrap_or_else(|complaint| {
         wrong.push(complaint);
@@ -395,8 +413,8 @@ fn noted<T>(value: Result<T, String>, stand_in: T, wrong: &mut Vec<String>) -> T
 
 fn address(setting: &str, given: Option<&str>, default: SocketAddr, wrong: &mut Vec<String>) -> SocketAddr {
     let Some(given) = given else { return default };
-    // `localhost` is what people write; anything else is an address, so that no resolver decides
-    // which machines can reach this node.
+    // Accept `localhost` for convenience, but no other host name, so that DNS cannot decide which machines can reach
+    // this node.
     let Ok(address) = given.replace("localhost:", "127.0.0.1:").parse::<SocketAddr>() else {
         wrong.push(format!("{setting}: {given:?} is not an address such as {default}"));
         return default;
@@ -404,7 +422,7 @@ fn address(setting: &str, given: Option<&str>, default: SocketAddr, wrong: &mut 
     address
 }
 
-/// Where the secret is, once it has been seen to be a good one.
+/// Returns the source of the cluster's secret, after checking that the secret is valid.
 fn secret(
     given: Option<Result<Secrets, String>>,
     file: Option<&Path>,
@@ -412,7 +430,7 @@ fn secret(
 ) -> Option<SecretSource> {
     let source = match (given, file) {
         (None, None) => return None,
-        (Some(_), Some(_)) => Err(format!("secret-file: {VARIABLE} is set, too; say the secret in one place")),
+        (Some(_), Some(_)) => Err(format!("secret-file: {VARIABLE} is also set; use only one of them")),
         (Some(given), None) => given.map(SecretSource::Variable).map_err(|why| format!("{VARIABLE}: {why}")),
         (None, Some(file)) => {
             let source = SecretSource::File(at_home(file));
@@ -429,13 +447,16 @@ fn certificates([cert, key, ca]: [Option<PathBuf>; 3], wrong: &mut Vec<String>) 
         }
         (None, None) if ca.is_none() => None,
         (_, _) => {
-            wrong.push("tls-cert: a certificate and its key go together; give --tls-cert and --tls-key".to_owned());
+            wrong.push(
+                "tls-cert: both a certificate and its key are required; pass --tls-cert and --tls-key".to_owned(),
+            );
             None
         }
     }
 }
 
-/// `~` at the start of a path: a shell fills that in, but not within a file or a variable.
+/// Expands a leading `~` to the home directory. A shell does this for flags, but not for values in a file or an
+/// environment variable.
 fn at_home(path: &Path) -> PathBuf {
     match (path.strip_prefix("~"), std::env::var_os("HOME")) {
         (Ok(below), Some(home)) => Path::new(&home).join(below),
@@ -443,7 +464,8 @@ fn at_home(path: &Path) -> PathBuf {
     }
 }
 
-/// A filter in which `warning` is a level, too. It would be the name of a module, and log nothing.
+/// Replaces the level `warning` with `warn` in a log filter. Otherwise it would be taken for a module name, and nothing
+/// would be logged.
 fn levels(filter: &str) -> String {
     let directive = |text: &str| {
         let (target, level) = text.split_at(text.rfind('=').map_or(0, |at| at + 1));
@@ -465,7 +487,7 @@ fn labels(given: Vec<String>, wrong: &mut Vec<String>) -> BTreeMap<String, Strin
 
 fn commands(given: BTreeMap<String, RawExec>, wrong: &mut Vec<String>) -> BTreeMap<String, Vec<String>> {
     for (name, _) in given.iter().filter(|(_, exec)| exec.command.first().is_none_or(String::is_empty)) {
-        wrong.push(format!("exec.{name}: command is empty; give the program and its arguments"));
+        wrong.push(format!("exec.{name}: command is empty; specify the program and its arguments"));
     }
     given.into_iter().map(|(name, exec)| (name, exec.command)).collect()
 }

@@ -1,4 +1,4 @@
-//! What a director is told at start. It is checked as a node's settings are.
+//! A director's settings. They are validated by the same code as a node's.
 
 use std::path::PathBuf;
 
@@ -7,55 +7,55 @@ use tenure_core::director::BaseUrl;
 
 use super::{Config, LogFormat, RawConfig};
 
-/// Where a director answers unless asked otherwise.
+/// The default listen address of a director.
 pub const DIRECTOR: &str = "127.0.0.1:7072";
 
-/// As it is given.
+/// The options of `tenure director up`, before validation.
 #[derive(Args, Debug)]
 pub struct RawDirector {
-    /// Answer here.
+    /// The address to listen on.
     #[arg(long, env = "TENURE_LISTEN", value_name = "ADDR", default_value = DIRECTOR)]
     listen: String,
-    /// The host or the URL under which others reach this director: its own, never a name that several share [default:
-    /// the address it binds to].
+    /// The host or URL at which others reach this director. It must identify this director alone, so do not use a name
+    /// that several directors share [default: the listen address].
     #[arg(long, env = "TENURE_ADVERTISE", value_name = "HOST|URL")]
     advertise: Option<String>,
-    /// Keep downtimes here, in a file named by the port.
+    /// The directory in which downtimes are stored, in a file named after the port.
     #[arg(long, env = "TENURE_DATA", value_name = "DIR", default_value = "./tenure-director")]
     data: PathBuf,
-    /// Read the secret that all directors share from this file; or give it in TENURE_SECRET.
+    /// A file that contains the secret shared by all directors. Alternatively, set TENURE_SECRET.
     #[arg(long, env = "TENURE_SECRET_FILE", value_name = "FILE")]
     secret_file: Option<PathBuf>,
-    /// Show this certificate (PEM) to clients [default: one that follows from the secret].
+    /// The TLS certificate (PEM) to present to clients [default: a certificate derived from the secret].
     #[arg(long, env = "TENURE_TLS_CERT", value_name = "FILE")]
     tls_cert: Option<PathBuf>,
-    /// Its key.
+    /// The private key (PEM) for --tls-cert.
     #[arg(long, env = "TENURE_TLS_KEY", value_name = "FILE")]
     tls_key: Option<PathBuf>,
-    /// Allow an address that other machines can reach, without any protection.
+    /// Allow a listen address that other machines can reach, without TLS or authentication.
     #[arg(long, env = "TENURE_INSECURE")]
     insecure: bool,
-    /// Which log lines are written [default: info].
+    /// The log filter, such as warn or tenure=debug [default: info].
     #[arg(long, env = "TENURE_LOG", value_name = "FILTER")]
     log: Option<String>,
-    /// How log lines are written [default: text].
+    /// The format of log lines [default: text].
     #[arg(long, env = "TENURE_LOG_FORMAT", value_name = "FORMAT")]
     log_format: Option<LogFormat>,
 }
 
-/// A director's configuration, which can only be right.
+/// A director's validated settings.
 pub struct DirectorConfig {
-    /// What it has as a node has it; `api` is where it listens.
+    /// The settings that a director has in common with a node. `api` is the director's listen address.
     pub process: Config,
-    /// Where others reach it, if that was given whole.
+    /// The director's advertised URL, if `--advertise` was given as a complete URL.
     pub url: Option<BaseUrl>,
 }
 
 impl RawDirector {
-    /// Checks everything.
+    /// Validates all settings.
     ///
     /// # Errors
-    /// The complaints, each naming its setting.
+    /// Returns all problems, each with the name of its setting.
     pub fn check(self, directors: Vec<String>) -> Result<DirectorConfig, Vec<String>> {
         let RawDirector { listen, mut advertise, data, secret_file, tls_cert, tls_key, insecure, log, log_format } =
             self;
@@ -84,7 +84,7 @@ impl RawDirector {
         };
         let own_words = |it: &String| {
             it.replacen("api:", "listen:", 1)
-                .replace("commands the cluster", "sends clients anywhere")
+                .replace("control the cluster", "redirect clients anywhere")
                 .replace("all nodes", "all directors")
         };
         let process = raw.with_secret().check().map_err(|all| Vec::from_iter(all.iter().map(own_words)))?;

@@ -1,4 +1,4 @@
-//! `[dps]`: the data plane's listeners and profiles.
+//! The `[dps]` section of `tenure.toml`: the listeners and transfer profiles of the dataspace data plane.
 
 use std::{collections::BTreeMap, net::SocketAddr};
 
@@ -16,10 +16,10 @@ use tenure_core::{
 
 use super::address;
 
-/// Shorter ones can be guessed.
+/// Minimum length of the secret path segment, so that it cannot be guessed.
 const PATH_MIN: usize = 16;
 
-/// As it is written.
+/// The `[dps]` section as written, before validation.
 #[derive(Deserialize, Clone, PartialEq, Debug, Default)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct RawDps {
@@ -33,26 +33,26 @@ pub struct RawDps {
     profile: BTreeMap<String, Profile>,
 }
 
-/// Checked.
+/// The validated settings of the dataspace data plane.
 #[derive(Clone, PartialEq, Debug)]
 pub struct DpsConfig {
-    /// Where control planes call.
+    /// The listen address for requests from control planes.
     pub listen: Option<SocketAddr>,
-    /// The secret first segment of their paths.
+    /// The secret that control planes must use as the first segment of their request paths.
     pub path: Option<String>,
-    /// Where other participants send data.
+    /// The listen address for data that other participants send.
     pub data: Option<SocketAddr>,
-    /// How they reach that.
+    /// The URL at which other participants reach the `data` listener.
     pub url: Option<BaseUrl>,
-    /// Both listeners speak TLS.
+    /// Whether both listeners use TLS.
     pub is_encrypted: bool,
-    /// The private networks that messages may name.
+    /// The private networks that addresses in control plane messages may point to.
     pub reach: Vec<String>,
-    /// Further authorities of receivers and control planes.
+    /// Additional certificate authorities to trust for receivers and control planes.
     pub tls_ca: Option<String>,
-    /// Where notifications go, whatever a message says.
+    /// The URL to which notifications are sent, overriding any callback address in a message.
     pub control_plane: Option<BaseUrl>,
-    /// By name.
+    /// The transfer profiles, by name.
     pub profiles: BTreeMap<String, Profile>,
 }
 
@@ -62,7 +62,11 @@ impl RawDps {
         let listen = listen.map(|it| address("dps.listen", Some(&it), ([127, 0, 0, 1], 7074).into(), wrong));
         let data = data.map(|it| address("dps.data", Some(&it), ([127, 0, 0, 1], 7075).into(), wrong));
         if path.is_none() && listen.is_some_and(|listen| !listen.ip().is_loopback()) {
-            wrong.push("dps.path: whoever reaches dps.listen starts transfers; give a secret first segment, such as { env = \"DPS_PATH\" }".to_owned());
+            wrong.push(
+                "dps.path: anyone who can reach dps.listen could start transfers; set dps.path to a secret path \
+                 segment, such as { env = \"DPS_PATH\" }"
+                    .to_owned(),
+            );
         }
         let path = path.and_then(|path| segment(&path).map_err(|why| wrong.push(format!("dps.path: {why}"))).ok());
         let own = data
@@ -70,10 +74,17 @@ impl RawDps {
             .map(|data| format!("http{}://{data}", if is_encrypted { "s" } else { "" }));
         let url = url.or_else(|| BaseUrl::new(&own?).ok());
         if listen.is_none() && !profiles.is_empty() {
-            wrong.push("dps.listen: there are profiles, and no address at which a control plane could call".to_owned());
+            wrong.push(
+                "dps.listen: required when profiles are defined, so that a control plane can reach this node"
+                    .to_owned(),
+            );
         }
         if (url.is_none() || data.is_none()) && profiles.values().any(|profile| profile.receive.is_some()) {
-            wrong.push("dps.data: a profile receives; give dps.data, and as dps.url how others reach it".to_owned());
+            wrong.push(
+                "dps.data: a profile has `receive`, so set dps.data to a listen address, and dps.url to the URL \
+                 at which senders reach it"
+                    .to_owned(),
+            );
         }
         let config = DpsConfig { listen, path, data, url, is_encrypted, reach, tls_ca, control_plane, profiles };
         wrong.extend(
@@ -92,22 +103,27 @@ fn segment(path: &Secret) -> Result<String, String> {
     if is_good {
         Ok(path)
     } else {
-        Err(format!("give at least {PATH_MIN} letters and digits; `openssl rand -hex 16` makes some"))
+        Err(format!("must be at least {PATH_MIN} letters and digits; generate a value with `openssl rand -hex 16`"))
     }
 }
 
 impl DpsConfig {
-    /// The sink for an address out of a message. Its parts may hold tokens, so they are sealed.
+    /// Builds the HTTP sink for a data address from a control plane's message. The URL and the authorization header may
+    /// contain credentials, so both are marked as secrets and will be sealed.
     pub fn sink(&self, endpoint: String, authorization: Option<String>) -> HttpSink {
         let secret = |text| Text::Secret(Secret::Value(text));
         let headers = authorization.into_iter().map(|value| ("authorization".to_owned(), secret(value))).collect();
         HttpSink { url: secret(endpoint), headers, tls_ca: self.tls_ca.clone(), reach: Some(self.reach.clone()) }
     }
 
-    /// A mistake shows when the node starts, and not with the first transfer.
+    /// Builds sample flows from a profile, so that errors in it appear at startup rather than on the first transfer.
     fn try_out(&self, name: &str, profile: &Profile) -> Result<(), String> {
         if !name.to_ascii_lowercase().ends_with("push") || profile.send.is_none() && profile.receive.is_none() {
-            return Err("its name ends in `push`, and it has `send`, `receive` or both; there is no pull".to_owned());
+            return Err(
+                "a profile's name must end in `push`, and it must have `send`, `receive` or both; pull transfers \
+                 are not supported"
+                    .to_owned(),
+            );
         }
         let id = FlowId::new(ID_PREFIX).map_err(|wrong| wrong.to_string())?;
         let send = profile.send.iter().map(|_| OpenEnd::To(self.sink(String::new(), None)));
@@ -126,9 +142,9 @@ mod tests {
             format!("listen = '127.0.0.1:1'\n[dps.profile.{name}.send]\ncodec.lines = {{}}\nsource = {source}")
         };
         for (text, words) in [
-            ("listen = '0.0.0.0:7074'".to_owned(), "secret first segment"),
+            ("listen = '0.0.0.0:7074'".to_owned(), "secret path segment"),
             ("path.value = 'short'".to_owned(), "at least 16"),
-            (send("a-pull", "{ exec.name = 'x' }"), "there is no pull"),
+            (send("a-pull", "{ exec.name = 'x' }"), "pull transfers are not supported"),
             (send("a-push", "{ tcp.address = 'h:1', finite = true }"), "only exec and websocket"),
             (send("a-push", "{ http.url = 'http://{host}/x' }"), "choose the server"),
             (send("a-push", "{ websocket.url = '{url}' }"), "choose the server"),

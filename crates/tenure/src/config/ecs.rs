@@ -1,4 +1,4 @@
-//! A container of Amazon ECS, which has a name, a zone and an address that only the task's metadata tell.
+//! Defaults for a node on Amazon ECS, whose name, zone and address are available only from the task metadata.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -13,12 +13,12 @@ use tokio::time::sleep;
 use super::{DATA, RawConfig};
 use crate::identity::http;
 
-/// Where the metadata are.
+/// The environment variable that holds the URL of the task metadata endpoint.
 const VARIABLE: &str = "ECS_CONTAINER_METADATA_URI_V4";
-/// How long they may take, each time that they are asked for.
+/// Timeout for each request to the metadata endpoint.
 const PATIENCE: Duration = Duration::from_secs(2);
 const TRIES: usize = 3;
-/// A service that refuses at once may come up with the container.
+/// Delay between attempts. The endpoint may refuse connections at first, because it starts together with the container.
 const AGAIN: Duration = Duration::from_millis(300);
 
 #[derive(Deserialize, Default, Debug)]
@@ -43,7 +43,7 @@ struct Container {
 #[derive(Deserialize, Default, Debug)]
 #[serde(rename_all = "PascalCase", default)]
 struct Volume {
-    /// Empty for a directory of the host.
+    /// The Docker volume's name. It is empty for a bind mount of a host directory.
     docker_name: String,
     destination: PathBuf,
 }
@@ -70,7 +70,8 @@ impl Task {
         }
     }
 
-    /// The metadata do not mark this container, so every container's volume at the innermost mount point must agree.
+    /// Whether `data` is on a volume that is deleted with the task. The metadata does not identify our own container,
+    /// so this must hold for every container's volume at the innermost mount point.
     fn is_on_task_volume(&self, data: &Path) -> bool {
         let volumes = self.containers.iter().flat_map(|container| &container.volumes);
         let above = volumes.filter(|volume| data.starts_with(&volume.destination));
@@ -80,8 +81,9 @@ impl Task {
         })
     }
 
-    /// Docker names an anonymous volume, such as the image's `VOLUME`, with 64 hexadecimal digits. The ECS agent names a
-    /// volume whose scope is the task after the task definition.
+    /// Whether a volume is deleted with this task, judging by its name. Docker names an anonymous volume, such as the
+    /// image's `VOLUME`, with 64 hexadecimal digits. The ECS agent names a task-scoped volume after the task
+    /// definition.
     fn owns(&self, volume: &Volume) -> bool {
         let name = &volume.docker_name;
         let is_anonymous = name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
@@ -89,10 +91,10 @@ impl Task {
     }
 }
 
-/// Completes the settings with what the task knows of itself, if this is one.
+/// Fills in missing settings from the task metadata, if the process runs on ECS.
 ///
 /// # Errors
-/// Nobody tells; the settings stay as they are, and the host's name has to do.
+/// Fails if the metadata cannot be fetched. The settings are then unchanged, so the host name is used.
 pub(super) fn complete(raw: &mut RawConfig) -> Result<(), String> {
     let Some(url) = std::env::var(VARIABLE).ok().filter(|url| !url.is_empty()) else { return Ok(()) };
     raw.complete_for(&ask(&format!("{url}/task"))?);
@@ -113,14 +115,14 @@ fn ask(url: &str) -> Result<Task, String> {
             }
             sleep(AGAIN).await;
         }
-        Err(format!("{url} does not tell about this task ({why}); the host's name has to do"))
+        Err(format!("cannot fetch the ECS task metadata from {url}: {why}; using the host name instead"))
     })
 }
 
 impl RawConfig {
-    /// What was said goes first.
+    /// Fills in defaults from the task's metadata. Explicit settings take precedence.
     fn complete_for(&mut self, task: &Task) {
-        // Long enough to tell tasks apart, short enough to read.
+        // Twelve characters are enough to distinguish tasks, and still easy to read.
         let id: String = task.arn.rsplit('/').next().unwrap_or_default().chars().take(12).collect();
         self.name = self.name.take().or(Some(id).filter(|id| !id.is_empty()));
         let labels = self.label.get_or_insert_default();
@@ -137,7 +139,7 @@ impl RawConfig {
         self.ephemeral = self.ephemeral.or_else(|| Some(task.is_ephemeral(&data, Disk::under(&data))));
     }
 
-    /// Whether it listens on addresses that others cannot be told.
+    /// Whether the node listens on a wildcard address such as `0.0.0.0`, which cannot be advertised.
     fn tells_no_address(&self) -> bool {
         let given = [&self.api, &self.peer].into_iter().flatten();
         given.filter_map(|address| address.parse::<SocketAddr>().ok()).any(|address| address.ip().is_unspecified())

@@ -1,4 +1,4 @@
-//! `tenure.toml`, read with the place of everything wrong.
+//! Parses `tenure.toml`, and reports errors with their line and column.
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
@@ -15,7 +15,7 @@ use crate::documents::{
     tree::{Key, Node, Value},
 };
 
-/// Reads the file's text.
+/// Parses the text of a settings file. `name` identifies the file in error messages.
 pub(super) fn read(name: &str, text: &str) -> Result<RawConfig, Vec<String>> {
     let said = |fault: Fault| vec![format!("{}: {}", fault.spot.place(&Arc::from(name)), fault.message)];
     let lines = Lines::of(text);
@@ -27,10 +27,10 @@ pub(super) fn read(name: &str, text: &str) -> Result<RawConfig, Vec<String>> {
     diagnosis::read(&tree).map_err(said)
 }
 
-/// Labels are `{ zone = "eu" }` or `["zone=eu"]`.
+/// Deserialises labels from either a table, `{ zone = "eu" }`, or a list, `["zone=eu"]`.
 pub(super) fn labels<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<String>>, D::Error> {
     #[derive(Deserialize)]
-    #[serde(untagged, expecting = "labels are a table such as { zone = \"eu\" }, or a list such as [\"zone=eu\"]")]
+    #[serde(untagged, expecting = "labels must be a table such as { zone = \"eu\" }, or a list such as [\"zone=eu\"]")]
     enum Labels {
         List(Vec<String>),
         Table(BTreeMap<String, String>),

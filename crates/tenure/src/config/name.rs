@@ -1,16 +1,17 @@
-//! A node's name where nobody gave one.
+//! The default name and address of a node, derived from the host name.
 
 use std::net::{IpAddr, ToSocketAddrs};
 
 use tenure_core::id::NodeName;
 
-/// The host's name, bent to the rule for node names.
+/// Returns the host name, adjusted to be a valid node name.
 pub(super) fn from_host() -> NodeName {
     let host = rustix::system::uname();
     bent(&host.nodename().to_string_lossy())
 }
 
-/// Where others find this host: what its own name leads to, as among containers. Many a desktop's leads back to itself.
+/// Resolves the host's own name to an address that other machines can reach, which works in most container networks.
+/// Returns `None` if the name resolves only to loopback, as on many desktops.
 pub(super) fn address_of_host() -> Option<IpAddr> {
     let host = rustix::system::uname();
     let found = (host.nodename().to_str().ok()?, 0).to_socket_addrs().ok()?;
@@ -20,7 +21,7 @@ pub(super) fn address_of_host() -> Option<IpAddr> {
 fn bent(host: &str) -> NodeName {
     let kept = |c: char| if c.is_ascii_alphanumeric() || matches!(c, '.' | '_') { c.to_ascii_lowercase() } else { '-' };
     let name: String = host.chars().map(kept).skip_while(|c| !c.is_ascii_alphanumeric()).take(63).collect();
-    NodeName::new(&name).or_else(|_| NodeName::new("node")).expect("`node` is a node name")
+    NodeName::new(&name).or_else(|_| NodeName::new("node")).expect("`node` is a valid node name")
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Settings as they are given: by flags, by variables, by the file.
+//! A node's settings before validation, as given by flags, environment variables or `tenure.toml`.
 
 use std::{collections::BTreeMap, env::VarError, path::PathBuf};
 
@@ -10,167 +10,187 @@ use tenure_core::{flow::spec::Span, upstream::Limit};
 use super::{LogFormat, RawDps, Role, file};
 use crate::identity::secret::{Secrets, VARIABLE};
 
-/// A label as it is given on the command line.
+/// The syntax of a label on the command line.
 pub(super) const LABEL: &str = "K=V";
 
-/// The file that is read if it is there and no other is named.
+/// The settings file that is read by default, if it exists.
 const FILE: &str = "tenure.toml";
 
-/// What was given, by flags and variables or by the file; nothing is checked yet.
+/// A node's settings before validation, from flags and environment variables or from the settings file.
 #[derive(Args, Deserialize, Clone, PartialEq, Debug, Default)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct RawConfig {
-    /// Read settings from this file; flags and variables go before it [default: tenure.toml, if it is there].
+    /// The settings file. Flags and environment variables take precedence over it [default: tenure.toml, if it exists].
     #[arg(long, env = "TENURE_CONFIG", value_name = "FILE")]
     #[serde(skip)]
     pub config: Option<PathBuf>,
-    /// Keep this node's data here [default: ./tenure-data].
+    /// The node's data directory. Use a local disk, and a separate directory for each node [default: ./tenure-data].
     #[arg(long, env = "TENURE_DATA", value_name = "DIR")]
     pub data: Option<PathBuf>,
-    /// This node's name in the cluster [default: from the host's name].
+    /// The node's name. It must be unique in the cluster, and should stay the same across restarts [default: derived
+    /// from the host name].
     #[arg(long, env = "TENURE_NAME")]
     pub name: Option<String>,
-    /// Answer the HTTP API here [default: 127.0.0.1:7070].
+    /// The listen address of the HTTP API and the dashboard [default: 127.0.0.1:7070].
     #[arg(long, env = "TENURE_API", value_name = "ADDR")]
     pub api: Option<String>,
-    /// Talk to other nodes here [default: 127.0.0.1:7071].
+    /// The listen address for traffic between nodes [default: 127.0.0.1:7071].
     #[arg(long, env = "TENURE_PEER", value_name = "ADDR")]
     pub peer: Option<String>,
-    /// The host under which others reach this node [default: the address it binds to; for 0.0.0.0, what the host's name
-    /// leads to].
+    /// The host name or IP address, without a port, at which other nodes and clients reach this node [default: the
+    /// listen address; for 0.0.0.0, the address that the host name resolves to].
     #[arg(long, env = "TENURE_ADVERTISE", value_name = "HOST")]
     pub advertise: Option<String>,
-    /// Peer addresses of nodes of the cluster to join; may be given several times.
+    /// The peer addresses (host:port) of nodes in the cluster to join. Can be repeated. With the embedded store, a new
+    /// node without this setting bootstraps its own cluster.
     #[arg(long, env = "TENURE_JOIN", value_name = "ADDR", num_args = 1.., value_delimiter = ',')]
     pub join: Option<Vec<String>>,
-    /// Found a cluster when so many fresh servers see each other, all started with the same --join.
+    /// Bootstrap a new cluster once this many new servers have found each other. Start all of them with the same --join
+    /// addresses.
     #[arg(long, env = "TENURE_BOOTSTRAP_EXPECT", value_name = "N")]
     pub bootstrap_expect: Option<usize>,
-    /// How long an address behind --join must be silent before a new cluster is bootstrapped without it [default: 10m].
+    /// How long a --join address must be unresponsive before a new cluster is bootstrapped without it [default: 10m].
     #[arg(long, env = "TENURE_BOOTSTRAP_TIMEOUT", value_name = "SPAN")]
     pub bootstrap_timeout: Option<Span>,
-    /// This node's disk ends with it: when it is told to end, it leaves the cluster for ever [default: false].
+    /// Declare that the node's disk is deleted when the node stops, so that it leaves the cluster permanently on
+    /// shutdown. Detected automatically on Amazon ECS [default: false].
     #[arg(long, env = "TENURE_EPHEMERAL", num_args = 0..=1, default_missing_value = "true", value_name = "BOOL")]
     pub ephemeral: Option<bool>,
-    /// Two of three servers are lost for good, disks and all: found a new cluster from what this one has.
+    /// Bootstrap a new cluster from this server's copy of the store. Use this only for disaster recovery, when a
+    /// majority of the servers (such as two of three) and their disks are permanently lost.
     #[arg(long)]
     #[serde(skip)]
     pub force_new_cluster: bool,
-    /// What this node does [default: all].
+    /// Whether the node keeps the store, runs flows, or does both [default: all].
     #[arg(long, env = "TENURE_ROLE")]
     pub role: Option<Role>,
-    /// Where the cluster keeps its truth: embedded, memory, or a database that all nodes reach: postgres://USER@HOST/DATABASE or dynamodb://TABLE [default: embedded].
+    /// Where the cluster's state is stored: embedded (replicated between the servers' data directories), memory (a
+    /// single node, lost on exit), or a database that all nodes can reach, as postgres://USER@HOST/DATABASE or
+    /// dynamodb://TABLE [default: embedded].
     #[arg(long, env = "TENURE_STORE", hide_env_values = true)]
     pub store: Option<String>,
-    /// Read the password of a PostgreSQL store from this file at each login, so that it can be rotated without a restart.
+    /// A file that contains the password of a PostgreSQL store. It is read at each login, so the password can be
+    /// rotated without a restart.
     #[arg(long, env = "TENURE_STORE_PASSWORD_FILE", value_name = "FILE")]
     pub store_password_file: Option<PathBuf>,
-    /// A label of this node, for `placement.require`; may be given several times.
+    /// A label for this node, such as zone=eu, which flows can select with `placement.require`. Can be repeated.
     #[arg(long, env = "TENURE_LABEL", value_name = LABEL, num_args = 1.., value_delimiter = ',')]
     #[serde(deserialize_with = "file::labels")]
     pub label: Option<Vec<String>>,
-    /// The most weight this node takes [default: no limit].
+    /// Maximum total weight of the flows on this node. A flow has weight 1 unless it sets `placement.weight` [default:
+    /// no limit].
     #[arg(long, env = "TENURE_CAPACITY", value_name = "WEIGHT")]
     pub capacity: Option<u64>,
-    /// Apply these flow documents at start (files or directories).
+    /// Files or directories with flow and catalog documents to apply at startup. Not available on workers.
     #[arg(long, env = "TENURE_FLOWS", value_name = "FILE", num_args = 1.., value_delimiter = ',')]
     pub flows: Option<Vec<String>>,
-    /// Tell these directors which flows run here; a URL with a path is a document that lists some.
+    /// The URLs of directors to which this node advertises its flows. A URL with a path points to a document that lists
+    /// directors.
     #[arg(long, env = "TENURE_DIRECTORS", value_name = "URL", num_args = 1.., value_delimiter = ',')]
     pub directors: Option<Vec<String>>,
-    /// Read the secret that all nodes of the cluster share from this file; or give it in TENURE_SECRET.
+    /// A file that contains the secret shared by all nodes of the cluster. Alternatively, set TENURE_SECRET. Unless
+    /// --insecure is set, a secret is required to listen on an address other than loopback.
     #[arg(long, env = "TENURE_SECRET_FILE", value_name = "FILE")]
     pub secret_file: Option<PathBuf>,
-    /// The same from the environment.
+    /// The cluster's secret from the `TENURE_SECRET` environment variable, or the error from parsing it.
     #[arg(skip)]
     #[serde(skip)]
     pub secret: Option<Result<Secrets, String>>,
-    /// Show this certificate (PEM) on the API, for browsers [default: one that follows from the secret].
+    /// The TLS certificate (PEM) that the API presents, for example one that browsers trust [default: a certificate
+    /// derived from the cluster's secret].
     #[arg(long, env = "TENURE_TLS_CERT", value_name = "FILE")]
     pub tls_cert: Option<PathBuf>,
-    /// Its key.
+    /// The private key (PEM) for --tls-cert.
     #[arg(long, env = "TENURE_TLS_KEY", value_name = "FILE")]
     pub tls_key: Option<PathBuf>,
-    /// Nodes show each other --tls-cert, too, and take what this authority signed for the name peer.tenure.
+    /// A CA certificate (PEM) for traffic between nodes. If it is set, nodes also present --tls-cert to each other, and
+    /// accept certificates that this CA signed for the name peer.tenure.
     #[arg(long, env = "TENURE_TLS_CA", value_name = "FILE")]
     pub tls_ca: Option<PathBuf>,
-    /// Allow addresses that other machines can reach, without any protection.
+    /// Allow listen addresses that other machines can reach, without TLS or authentication. Use this only on a
+    /// protected network [default: false].
     #[arg(long, env = "TENURE_INSECURE", num_args = 0..=1, default_missing_value = "true", value_name = "BOOL")]
     pub insecure: Option<bool>,
-    /// Which log lines are written, such as warn or tenure=debug [default: info].
+    /// The log filter, such as warn or tenure=debug [default: info].
     #[arg(long, env = "TENURE_LOG", value_name = "FILTER")]
     pub log: Option<String>,
-    /// How log lines are written [default: text].
+    /// The format of log lines [default: text].
     #[arg(long, env = "TENURE_LOG_FORMAT", value_name = "FORMAT")]
     pub log_format: Option<LogFormat>,
-    /// How many flows this node starts per second [default: 500].
+    /// Maximum number of flows that this node starts per second, from 1 to 1000000 [default: 500].
     #[arg(long, env = "TENURE_STARTS_PER_SECOND", value_name = "N")]
     pub starts_per_second: Option<u32>,
-    /// How long the cluster waits for a silent node before its flows go elsewhere [default: 5s].
+    /// How long a node's lease lasts without a renewal. After this time, the flows of an unresponsive node move to
+    /// other nodes [default: 5s].
     #[arg(long, env = "TENURE_SESSION_TTL", value_name = "SPAN", help_heading = "Timing")]
     pub session_ttl: Option<Span>,
-    /// How long nodes are measured before busy ones trade flows; for trying it out [default: 5m].
+    /// How long load is measured before high-traffic flows are swapped off busy nodes. At least 2s; lower it only for
+    /// testing [default: 5m].
     #[arg(long, env = "TENURE_TRADE_EVERY", value_name = "SPAN", help_heading = "Timing")]
     pub trade_every: Option<Span>,
-    /// How long a node trusts its last confirmed renewal, counted from its send [default: 3500ms, or up to 0.7 of a
-    /// longer --session-ttl].
+    /// How long a node considers its lease valid, counted from when it sent the last renewal that was acknowledged.
+    /// After this time, it stops its strict flows [default: 3500ms, or up to 0.7 times a longer --session-ttl].
     #[arg(long, env = "TENURE_SESSION_VALID", value_name = "SPAN", help_heading = "Timing")]
     pub session_valid: Option<Span>,
-    /// How often a node renews its session [default: 1s].
+    /// The interval at which a node renews its lease [default: 1s].
     #[arg(long, env = "TENURE_RENEW", value_name = "SPAN", help_heading = "Timing")]
     pub renew: Option<Span>,
-    /// How long one call to the store may take [default: 800ms, or up to 0.16 of a longer --session-ttl].
+    /// The timeout for one request to the store [default: 800ms, or up to 0.16 times a longer --session-ttl].
     #[arg(long, env = "TENURE_RPC_TIMEOUT", value_name = "SPAN", help_heading = "Timing")]
     pub rpc_timeout: Option<Span>,
-    /// How long a node may take to stop a flow that must not outlive its session [default: 1s].
+    /// The time that a node is allowed for stopping a strict flow, which must not outlive the node's lease [default:
+    /// 1s].
     #[arg(long, env = "TENURE_STOP_BUDGET", value_name = "SPAN", help_heading = "Timing")]
     pub stop_budget: Option<Span>,
-    /// How often the embedded store's leader says that it lives [default: 60ms].
+    /// The interval between Raft heartbeats from the embedded store's leader [default: 60ms].
     #[arg(long, env = "TENURE_HEARTBEAT", value_name = "SPAN", help_heading = "Timing")]
     pub heartbeat: Option<Span>,
-    /// The embedded store's shortest election timeout [default: 300ms].
+    /// The minimum Raft election timeout of the embedded store [default: 300ms].
     #[arg(long, env = "TENURE_ELECTION_MIN", value_name = "SPAN", help_heading = "Timing")]
     pub election_min: Option<Span>,
-    /// The embedded store's longest election timeout [default: 600ms].
+    /// The maximum Raft election timeout of the embedded store [default: 600ms].
     #[arg(long, env = "TENURE_ELECTION_MAX", value_name = "SPAN", help_heading = "Timing")]
     pub election_max: Option<Span>,
-    /// Commands that `exec` sources may run; in the file only: `[exec.NAME]`.
+    /// The commands that `exec` sources may run. Set only in the settings file, as `[exec.NAME]`.
     #[arg(skip)]
     pub exec: BTreeMap<String, RawExec>,
-    /// How many new connections hosts accept; in the file only: `[connection-limits]`.
+    /// Rate limits on new connections to upstream hosts. Set only in the settings file, as `[connection-limits]`.
     #[arg(skip)]
     pub connection_limits: BTreeMap<String, Limit>,
-    /// The variables and directories that flows may use; in the file only: `[flow-access]`.
+    /// The environment variables and directories that flows may read. Set only in the settings file, as
+    /// `[flow-access]`.
     #[arg(skip)]
     pub flow_access: FlowAccess,
-    /// The data plane for control planes of dataspaces; in the file only: `[dps]`.
+    /// The data plane that dataspace control planes call. Set only in the settings file, as `[dps]`.
     #[arg(skip)]
     pub dps: RawDps,
 }
 
-/// The longest `tenure.toml`.
+/// Maximum size of `tenure.toml`.
 const MAX_FILE_BYTES: usize = 4 * 1024 * 1024;
 
-/// A command that the operator lists.
+/// A command that the operator allows `exec` sources to run.
 #[derive(Deserialize, Clone, PartialEq, Eq, Debug)]
 #[serde(deny_unknown_fields)]
 pub struct RawExec {
-    /// The program and its arguments; no shell is involved.
+    /// The program and its arguments. The program is run directly, without a shell.
     pub command: Vec<String>,
 }
 
 impl RawConfig {
-    /// Completes what flags gave with the file and with what only the environment may say.
+    /// Adds the settings from the settings file, and the secret from the environment, to those from flags.
     ///
     /// # Errors
-    /// What is wrong with the file, each with `file:line:column`.
+    /// Returns the problems with the file, each prefixed with `file:line:column`.
     pub fn with_file(mut self) -> Result<RawConfig, Vec<String>> {
         self = self.with_secret();
         let named = self.config.clone();
         let path = named.clone().unwrap_or_else(|| PathBuf::from(FILE));
         let read = bounded::read_file(&path, MAX_FILE_BYTES);
         match read.and_then(|bytes| {
-            encoding::text_of(&bytes).map(String::from).ok_or_else(|| std::io::Error::other("it is not UTF-8 text"))
+            encoding::text_of(&bytes)
+                .map(String::from)
+                .ok_or_else(|| std::io::Error::other("the file is not UTF-8 text"))
         }) {
             Ok(text) => Ok(self.or(RawConfig::from_text(&path.display().to_string(), &text)?)),
             Err(error) if named.is_none() && error.kind() == std::io::ErrorKind::NotFound => Ok(self),
@@ -182,16 +202,16 @@ impl RawConfig {
         self.secret = match std::env::var(VARIABLE) {
             Ok(text) if text.trim().is_empty() => None,
             Ok(text) => Some(Secrets::parse(&text)),
-            Err(VarError::NotUnicode(_)) => Some(Err("it is no text".to_owned())),
+            Err(VarError::NotUnicode(_)) => Some(Err("the value is not UTF-8 text".to_owned())),
             Err(VarError::NotPresent) => None,
         };
         self
     }
 
-    /// Reads the text of a `tenure.toml`; `name` is what it is called in complaints.
+    /// Parses the text of a `tenure.toml`. `name` identifies the file in error messages.
     ///
     /// # Errors
-    /// What is wrong with it, each with `name:line:column`.
+    /// Returns the problems with the text, each prefixed with `name:line:column`.
     pub fn from_text(name: &str, text: &str) -> Result<RawConfig, Vec<String>> {
         file::read(name, text)
     }

@@ -1,4 +1,4 @@
-//! Where the cluster keeps its truth, as people say it.
+//! Parses the `--store` setting, which selects where the cluster's state is kept.
 
 use std::{fmt, path::PathBuf, time::Duration};
 
@@ -10,16 +10,16 @@ use tenure_store_journal::postgres::TABLE;
 use crate::identity::http;
 
 const STORES: &str =
-    "embedded, which needs no other system, memory, postgres://USER@HOST/DATABASE and dynamodb://TABLE";
+    "embedded (which needs no other system), memory, postgres://USER@HOST/DATABASE or dynamodb://TABLE";
 
-/// Where the cluster keeps its truth.
+/// The storage backend for the cluster's state.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum StoreKind {
-    /// In the servers' own data directories, replicated.
+    /// The state is replicated between the servers' data directories.
     Embedded,
-    /// In this process alone; gone when it ends.
+    /// The state is kept in this process only, and is lost when it exits.
     Memory,
-    /// In a database that all nodes reach.
+    /// The state is kept in a database that all nodes can reach.
     Database(JournalDatabase),
 }
 
@@ -35,14 +35,14 @@ pub enum DatabaseKind {
 /// The database that holds the store.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum JournalDatabase {
-    /// A table of PostgreSQL.
+    /// A PostgreSQL table.
     Postgres(PostgresStore),
-    /// A table of DynamoDB.
+    /// A DynamoDB table.
     DynamoDb(DynamoDbStore),
 }
 
 impl JournalDatabase {
-    /// Its name in the API and for people.
+    /// Returns the kind of database, as shown in the API and in messages.
     pub fn kind(&self) -> &'static str {
         match self {
             JournalDatabase::Postgres(_) => "postgres",
@@ -51,24 +51,24 @@ impl JournalDatabase {
     }
 }
 
-/// A table of DynamoDB. Credentials come from where all AWS tools have them.
+/// A store in a DynamoDB table. Credentials come from the standard AWS sources.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DynamoDbStore {
     /// The table's name.
     pub table: String,
-    /// Its region, if that does not follow from the environment.
+    /// The table's region, or `None` to take it from the environment.
     pub region: Option<String>,
-    /// Where the service is, if it is not the region's.
+    /// A custom endpoint URL, or `None` for the region's standard endpoint.
     pub endpoint: Option<String>,
-    /// The IAM role to assume, if the process's own credentials are not to be used.
+    /// The IAM role to assume, or `None` to use the process's own credentials.
     pub role_arn: Option<String>,
 }
 
 impl DynamoDbStore {
-    /// A client for the table's region. No request is sent yet.
+    /// Creates a client for the table's region, without sending any request.
     ///
     /// # Errors
-    /// No region is known, or an AWS setting is invalid.
+    /// Fails if no region is configured, or if an AWS setting is invalid.
     pub fn client(&self, connect_timeout: Duration) -> Result<DynamoDb, String> {
         DynamoDb::new(http::aws(connect_timeout), self.region.as_deref(), self.endpoint.as_deref())
             .and_then(|client| client.with_role(self.role_arn.as_deref()))
@@ -76,22 +76,22 @@ impl DynamoDbStore {
     }
 }
 
-/// A table of PostgreSQL. Its password is shown to nobody.
+/// A store in a PostgreSQL table. The `Debug` output omits the URL, because it may contain a password.
 #[derive(Clone, PartialEq, Eq)]
 pub struct PostgresStore {
     url: String,
-    /// `--store-password-file`.
+    /// The value of `--store-password-file`.
     password_file: Option<PathBuf>,
     /// The table's name.
     pub table: String,
 }
 
 impl PostgresStore {
-    /// The server. A host that has not completed the login after `host_timeout` is skipped, unless the URL sets
-    /// `connect_timeout`.
+    /// Returns the connection settings of the database server. A host that has not completed the login after
+    /// `host_timeout` is skipped, unless the URL sets `connect_timeout`.
     ///
     /// # Errors
-    /// The connection string is wrong, or a file that it names.
+    /// Fails if the connection string, or a file that it refers to, is invalid.
     pub fn server(&self, host_timeout: Duration) -> Result<Server, String> {
         Server::parse(&self.url, self.password_file.as_deref(), host_timeout)
     }
@@ -104,7 +104,7 @@ impl fmt::Debug for PostgresStore {
 }
 
 impl StoreKind {
-    /// True if it knows by itself where the servers are.
+    /// Whether nodes discover the servers through the store itself, so that `--join` is not needed.
     pub fn names_servers(&self) -> bool {
         match self {
             StoreKind::Embedded | StoreKind::Memory => false,
@@ -126,14 +126,15 @@ impl StoreKind {
             ("embedded", _) => Ok(StoreKind::Embedded),
             ("memory", _) => Ok(StoreKind::Memory),
             (_, Some("dynamodb")) => dynamodb(given).map_err(|why| format!("store: {why}")),
-            // What is no address may be a password that went astray.
-            (_, None) => Err(format!("store: that is no store; there are {STORES}")),
-            (_, Some(scheme)) => Err(format!("store: {scheme} cannot be a store; there are {STORES}")),
+            // Do not echo a value that is not a URL, because it may be a misplaced password.
+            (_, None) => Err(format!("store: unknown kind of store; expected {STORES}")),
+            (_, Some(scheme)) => Err(format!("store: {scheme} is not supported as a store; expected {STORES}")),
         }
     }
 }
 
-/// What makes a table of that name, or of the usual one, and which rights the servers need.
+/// Returns the definition of the store's table (named `table`, or the default), and the privileges that servers need on
+/// it.
 pub fn schema(database: DatabaseKind, table: Option<&str>) -> String {
     match database {
         DatabaseKind::Postgres => tenure_store_journal::postgres::schema(table.unwrap_or(TABLE)),
@@ -146,7 +147,7 @@ pub fn schema(database: DatabaseKind, table: Option<&str>) -> String {
     }
 }
 
-/// The table is our own word in the connection string.
+/// Parses a PostgreSQL store URL. The `table` parameter is Tenure's own, so it is removed from the connection string.
 fn postgres(url: &str, password_file: Option<PathBuf>) -> Result<StoreKind, String> {
     let (place, parameters) = url.split_once('?').unwrap_or((url, ""));
     let (ours, theirs): (Vec<&str>, Vec<&str>) = parameters
@@ -156,7 +157,7 @@ fn postgres(url: &str, password_file: Option<PathBuf>) -> Result<StoreKind, Stri
     let url = if theirs.is_empty() { place.to_owned() } else { format!("{place}?{}", theirs.join("&")) };
     let table = words(&ours.join("&"))?.pop().map_or_else(|| TABLE.to_owned(), |(_, table)| table);
     if table.is_empty() || table.contains('\0') {
-        return Err("table names no table".to_owned());
+        return Err("the `table` parameter is not a valid table name".to_owned());
     }
     let store = PostgresStore { url, password_file, table };
     // This checks the settings, and hides the password from flows on workers too. It does not connect.
@@ -170,9 +171,8 @@ fn dynamodb(url: &str) -> Result<StoreKind, String> {
     let table = table.trim_end_matches('/');
     let is_name = |c: char| c.is_ascii_alphanumeric() || ['_', '-', '.'].contains(&c);
     if !(3..=255).contains(&table.len()) || !table.chars().all(is_name) {
-        return Err(
-            "DynamoDB's tables have names of 3 to 255 letters, digits, `_`, `-` and `.`: dynamodb://TABLE".to_owned()
-        );
+        return Err("expected dynamodb://TABLE, where the table's name has 3 to 255 letters, digits, `_`, `-` and `.`"
+            .to_owned());
     }
     let mut store = DynamoDbStore { table: table.to_owned(), region: None, endpoint: None, role_arn: None };
     for (name, value) in words(parameters)? {
@@ -180,13 +180,13 @@ fn dynamodb(url: &str) -> Result<StoreKind, String> {
             "region" => store.region = Some(value),
             "endpoint" => store.endpoint = Some(value),
             "role_arn" => store.role_arn = Some(value),
-            _ => return Err(format!("dynamodb:// has no parameter {name}; there are region, endpoint and role_arn")),
+            _ => return Err(format!("dynamodb:// has no parameter {name}; expected region, endpoint or role_arn")),
         }
     }
     Ok(StoreKind::Database(JournalDatabase::DynamoDb(store)))
 }
 
-/// `name=value&name=value`, as URLs have it.
+/// Parses a URL query string of the form `name=value&name=value`.
 fn words(parameters: &str) -> Result<Vec<(String, String)>, String> {
     let written = reqwest::Url::parse(&format!("store:?{parameters}")).map_err(|error| error.to_string())?;
     Ok(written.query_pairs().into_owned().collect())

@@ -28,7 +28,7 @@ fn with_no_flags_it_is_one_node_on_loopback() {
 #[test]
 fn every_flag_arrives() {
     let words = "--data d --name n1 --api 127.0.0.1:0 --peer [::1]:0 --join a:1 --join b:2 --role worker --label zone=eu --label k= \
-                 --capacity 9 --log debug --log-format json --starts-per-second 7 --session-ttl 10s --renew 900ms";
+        --capacity 9 --log debug --log-format json --starts-per-second 7 --session-ttl 10s --renew 900ms";
     let config = flags(&words.split_whitespace().collect::<Vec<_>>()).check().unwrap();
     assert_eq!((config.name.as_str(), config.join.join(" "), config.role), ("n1", "a:1 b:2".into(), Role::Worker));
     assert_eq!(config.labels.into_iter().collect::<Vec<_>>(), [("k".into(), "".into()), ("zone".into(), "eu".into())]);
@@ -101,7 +101,7 @@ fn a_cluster_with_a_secret_may_be_reached_and_a_weak_one_is_none() {
     assert_eq!(config.secret, Some(SecretSource::File(file.clone())));
     assert!(given("hunter2").check().unwrap_err()[0].starts_with("secret-file: "));
     let twice = RawConfig { secret: Some(Err("it is empty".to_owned())), ..given("") };
-    assert!(twice.check().unwrap_err()[0].contains("in one place"));
+    assert!(twice.check().unwrap_err()[0].contains("use only one of them"));
 }
 
 #[test]
@@ -127,10 +127,11 @@ fn an_address_of_every_interface_needs_a_name_for_others() {
 #[test]
 fn what_does_not_go_with_a_store_is_refused_by_name() {
     let alone = ["--store", "postgres://h/d", "--join", "h:7071", "--bootstrap-expect", "3", "--force-new-cluster"];
-    let refused =
-        |arguments: &[&str]| complaints(arguments).iter().filter(|why| why.contains("find each other there")).count();
+    let refused = |arguments: &[&str]| {
+        complaints(arguments).iter().filter(|why| why.contains("not used with a database store")).count()
+    };
     assert_eq!((refused(&alone), refused(&[&alone[..], &["--role", "worker"]].concat())), (3, 2));
-    assert!(complaints(&["--store", "sqlite"])[0].contains("there are embedded, "));
+    assert!(complaints(&["--store", "sqlite"])[0].contains("expected embedded ("));
     assert!(complaints(&["--role", "worker"])[0].contains("--join"));
     assert!(complaints(&["--role", "worker", "--join", "h:1", "--flows", "f.yaml"])[0].starts_with("flows:"));
 }
@@ -164,7 +165,7 @@ fn what_is_wrong_in_the_file_has_its_place() {
         ("renew = \"soon\"", "tenure.toml:1:9: \"soon\" is not a span of time"),
         ("name = \n", "tenure.toml:1:8: malformed TOML:"),
         ("[connection-limits]\nh = \"8\"", "tenure.toml:2:5: \"8\" is no limit; write one such as 8/s or 300/5m"),
-        ("label = 3", "tenure.toml:1:9: labels are a table"),
+        ("label = 3", "tenure.toml:1:9: labels must be a table"),
     ];
     for (text, start) in table {
         assert!(wrong(text).starts_with(start), "{}\n{start}", wrong(text));
