@@ -1,5 +1,5 @@
-//! The command line: one file per noun. Everything but `up` and `demo` speaks the public HTTP API
-//! only, or nothing at all; `verify` also asks the sinks.
+//! The command line, with one module per top-level command. Except for `up` and `demo`, commands either use only the
+//! public HTTP API or work offline. `verify` also queries the sinks.
 
 mod apply;
 mod backup;
@@ -12,6 +12,7 @@ mod director;
 mod events;
 mod explain;
 mod failure;
+mod files;
 mod flow;
 mod format;
 mod machines;
@@ -41,16 +42,16 @@ use format::Format;
 
 const EXAMPLES: &str = "\
 Examples:
-  tenure demo --seconds 30           see the main job done on this machine
-  tenure up                          start a node: one machine, nothing else needed
-  tenure apply -f feeds.yaml         tell it what to run
-  tenure flow ls                     see how the flows are doing
-  tenure flow why acme.trades        where it is, why there, and why it does not run
-  tenure verify -f feeds.yaml        check what the databases hold
+  tenure demo --seconds 30           watch a failover in a demo cluster on this machine
+  tenure up                          start a single node; no other services are needed
+  tenure apply -f feeds.yaml         create or update the flows in a file
+  tenure flow ls                     list the flows and their states
+  tenure flow why acme.trades        explain where a flow runs, or why it is not running
+  tenure verify -f feeds.yaml        check the data in the sinks
 
-Exit codes: 0 done, 1 failed, 2 usage, 3 not found, 4 conflict, 5 cluster unavailable.";
+Exit codes: 0 success, 1 failure, 2 invalid usage, 3 not found, 4 conflict, 5 cluster unavailable.";
 
-/// Keeps every feed running on exactly one node of a cluster, its data landing exactly once.
+/// Keeps every data feed running on exactly one node of a cluster, and stores its records exactly once.
 #[derive(Parser)]
 #[command(name = "tenure", version, after_help = EXAMPLES, max_term_width = 110, disable_help_subcommand = true)]
 struct Cli {
@@ -60,20 +61,20 @@ struct Cli {
     command: Command,
 }
 
-/// What every command that asks a cluster takes.
+/// Options shared by all commands that send requests to a cluster.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Ask {
-    /// The API of any node of the cluster [default: the node on this machine, http://127.0.0.1:7070].
-    #[arg(long, global = true, env = "TENURE_SERVER", value_name = "URL", help_heading = "Asking a cluster")]
+    /// API address of any node in the cluster [default: the node on this machine, http://127.0.0.1:7070].
+    #[arg(long, global = true, env = "TENURE_SERVER", value_name = "URL", help_heading = "Client options")]
     server: Option<String>,
-    /// How answers are shown.
+    /// Output format.
     #[arg(
         long,
         global = true,
         env = "TENURE_OUTPUT",
         default_value = "table",
         value_name = "FORMAT",
-        help_heading = "Asking a cluster"
+        help_heading = "Client options"
     )]
     output: Format,
 }
@@ -81,64 +82,70 @@ pub(crate) struct Ask {
 #[derive(Subcommand)]
 enum Command {
     /// Start a node.
+    ///
+    /// Without options, the node forms a cluster of its own on this machine. Settings come from flags, then from
+    /// environment variables, then from `tenure.toml`. On SIGTERM or Ctrl-C, the node hands its flows over to other
+    /// nodes before it exits.
     #[command(after_help = up::EXAMPLES)]
     Up(Box<crate::config::RawConfig>),
-    /// See the main job done on this machine, with a node killed on the way.
+    /// Run a demo cluster on this machine, kill a node, and check that no records were lost.
     Demo(crate::demo::Args),
-    /// Tell the cluster which flows to run.
+    /// Create or update flows and catalogs from files.
+    ///
+    /// All documents are validated first. If any of them has an error, nothing is sent to the cluster.
     #[command(after_help = apply::EXAMPLES)]
     Apply(apply::Apply),
-    /// Look at flows, stop them, move them.
+    /// List, inspect, suspend, restart and move flows.
     #[command(subcommand, visible_alias = "flows", after_help = flow::EXAMPLES)]
     Flow(flow::Flow),
-    /// Look at lists of feeds that the cluster reads from a database, approve what they hold.
+    /// Manage catalogs, which create a flow for each row of a table or list.
     #[command(subcommand, visible_alias = "catalogs", after_help = catalog::EXAMPLES)]
     Catalog(catalog::Catalog),
-    /// Look at nodes, take them out of service.
+    /// List, cordon and drain nodes.
     #[command(subcommand, visible_alias = "nodes", after_help = node::EXAMPLES)]
     Node(node::Node),
-    /// Look at the cluster as a whole.
+    /// Show the cluster's health, manage its members, and export or import its state.
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
-    /// Start a director, which sends clients to services and flows; look at what directors know.
+    /// Run or inspect directors, which redirect clients to services and flows.
     #[command(visible_alias = "directors", after_help = director::EXAMPLES)]
     Director(director::Director),
-    /// Make a token for calling the API from other machines.
+    /// Create an API token for calling the cluster from other machines.
     #[command(after_help = token::EXAMPLES)]
     Token(token::Token),
-    /// Answer on this machine for a cluster elsewhere, which wants a token.
+    /// Serve a remote cluster's API and dashboard on this machine, adding the API token to each request.
     #[command(after_help = proxy::EXAMPLES)]
     Proxy(proxy::Proxy),
-    /// Ask the node on this machine whether it is alive or ready; for health checks of containers.
+    /// Check whether the node on this machine is alive or ready (for container health checks).
     Health(health::Health),
-    /// What the planner would do now, with reasons; changes nothing.
+    /// Show which flows would move and why, without changing anything.
     #[command(after_help = plan::EXAMPLES)]
     Plan(plan::Compare),
-    /// Everything at a glance, refreshed in place: what runs, what does not and why, what moved.
+    /// Show a live overview of flows, problems, nodes and recent activity.
     Top(top::Top),
-    /// What happens, as it happens.
+    /// Print cluster events as they happen.
     #[command(after_help = events::EXAMPLES)]
     Events(events::Events),
-    /// Check flow documents without a cluster.
+    /// Validate flow and catalog documents without a cluster.
     #[command(after_help = check::EXAMPLES)]
     Check(check::Check),
-    /// What is promised for a flow, and why; needs no cluster.
+    /// Explain a flow's delivery guarantees, or list all reason codes.
     Explain(explain::Explain),
-    /// Check what the sinks hold: fences, sequences, counts.
+    /// Check the data in the sinks for gaps, duplicates and fencing violations.
     #[command(after_help = verify::EXAMPLES)]
     Verify(Box<verify::Verify>),
-    /// Print the JSON Schema of what people write.
+    /// Print the schema of flow documents, catalogs, the HTTP API or the store's table.
     #[command(after_help = schema::EXAMPLES)]
     Schema(schema::Schema),
-    /// Print the completions for a shell.
+    /// Print a shell completion script.
     #[command(after_help = completions::EXAMPLES)]
     Completions(completions::Completions),
-    /// Print the manual, for `man`.
+    /// Print the man page.
     #[command(after_help = man::EXAMPLES)]
     Man,
 }
 
-/// Reads the command line, does what it says, and tells how it went.
+/// Parses the command line, runs the command and returns the exit code.
 pub fn run() -> ExitCode {
     let cli = match Cli::from_arg_matches(&without_empty_variables(Cli::command()).get_matches()) {
         Ok(cli) => cli,
@@ -151,7 +158,7 @@ pub fn run() -> ExitCode {
     }
 }
 
-/// Containers are often given variables with nothing in them; those say nothing.
+/// Treats empty environment variables as unset, because container platforms often define variables without a value.
 fn without_empty_variables(command: clap::Command) -> clap::Command {
     let is_empty = |arg: &clap::Arg| arg.get_env().and_then(std::env::var_os).is_some_and(|value| value.is_empty());
     let command = command.mut_args(|arg| if is_empty(&arg) { arg.env(Resettable::Reset) } else { arg });
@@ -194,7 +201,7 @@ fn asking(ask: &Ask, work: impl AsyncFnOnce(&Client) -> Result<(), Failure>) -> 
 }
 
 fn threads() -> Result<tokio::runtime::Runtime, Failure> {
-    tokio::runtime::Runtime::new().map_err(|error| Failure::failed(format!("threads could not be started: {error}")))
+    tokio::runtime::Runtime::new().map_err(|error| Failure::failed(format!("cannot start the async runtime: {error}")))
 }
 
 #[cfg(test)]

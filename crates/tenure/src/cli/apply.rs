@@ -1,5 +1,5 @@
-//! `tenure apply`: telling the cluster which flows to run. Everything is checked first; with one
-//! mistake anywhere nothing is sent.
+//! `tenure apply`: creates or updates flows and catalogs. All documents are validated first, and nothing is sent if any
+//! of them has an error.
 
 use std::{collections::BTreeSet, path::Path};
 
@@ -23,41 +23,40 @@ use crate::{
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
-  tenure apply -f feeds.yaml
-  tenure apply -f feeds/ --dry-run            what it would do
-  generate-feeds | tenure apply -f - --prune  exactly these: flows that are not named are removed
+  tenure apply -f feeds.yaml                  create or update the flows in a file
+  tenure apply -f feeds/ --dry-run            show what would change
+  generate-feeds | tenure apply -f - --prune  apply these flows and remove all others
 
 A flow document:
-
   id: acme.trades
   source: { tcp: { address: \"127.0.0.1:9001\", hello: \"FROM {position}\\n\" } }
   codec: { ndjson: { position: /seq } }
   sink: { sqlite: { path: feeds.db, table: trades } }
 
-`tenure schema flow` prints the whole schema, `tenure explain FILE` what is promised.";
+Run `tenure schema flow` for the complete schema, and `tenure explain FILE` for a flow's guarantees.";
 
-/// How many flows are sent at a time.
+/// Maximum number of flows in one request.
 const CHUNK: usize = 500;
-/// The longest file that might hold documents in spite of its ending, in bytes.
+/// Maximum size, in bytes, of a file with an unknown extension that is searched for flow documents before pruning.
 const PERHAPS_MAX: u64 = 16 * 1024 * 1024;
-/// How many flows are removed at once.
+/// Maximum number of removal requests in flight.
 const REMOVALS: usize = 64;
 
-/// What to apply.
+/// The arguments of `tenure apply`.
 #[derive(Args)]
 pub(super) struct Apply {
-    /// Files, directories, or - for standard input; may be given several times.
+    /// Files or directories with flow and catalog documents, or - for standard input. Can be repeated.
     #[arg(short = 'f', long = "file", required = true, num_args = 1.., value_name = "FILE|DIR|-")]
     files: Vec<String>,
-    /// Remove all flows of the cluster that the files do not name, but for those of catalogs.
+    /// Also remove every flow that is not in the files. Flows that belong to a catalog or a transfer are kept.
     #[arg(long)]
     prune: bool,
-    /// Say what would be done, and change nothing.
+    /// Show what would change, without changing anything.
     #[arg(long)]
     dry_run: bool,
 }
 
-/// What was done.
+/// The result of `tenure apply`, as printed with `--output json`.
 #[derive(Serialize, Default)]
 struct Done {
     #[serde(flatten)]
@@ -77,25 +76,26 @@ impl Apply {
         let is_empty = all.found.is_empty() && all.catalogs.is_empty();
         if is_empty && self.prune {
             return Err(Failure::Usage(
-                "there is no document here, so --prune would remove every flow; use `tenure flow rm`".to_owned(),
+                "no documents were found, so --prune would remove every flow; use `tenure flow rm` to remove flows"
+                    .to_owned(),
             ));
         }
         if self.prune && all.catalogs.iter().any(|found| found.document.adopt) {
-            let why =
-                "--prune could remove flows before a catalog has adopted them; apply without it, then drop `adopt`";
+            let why = "--prune could remove flows before a catalog has adopted them; apply without --prune first, \
+                then remove `adopt` from the catalog";
             return Err(Failure::Usage(why.to_owned()));
         }
         if is_empty {
-            note(&format!("there is no flow document in {}", self.files.join(", ")));
+            note(&format!("no flow documents found in {}", self.files.join(", ")));
         }
         let mut done = Done { dry_run: self.dry_run, ..Done::default() };
         let sent = self.send(client, &all, &mut done).await;
         let whole = sent.is_ok() && done.view.failed == 0 && done.catalogs.iter().all(catalog::Applied::is_well);
         let removed = if whole && self.prune { self.remove(client, &all, &mut done).await } else { Ok(()) };
-        // What was done is told, whatever came after it.
+        // Report the changes that were made, even if a later step failed.
         tell(client.format, &done)?;
         if self.prune && !whole {
-            error("nothing was removed, because not everything was applied");
+            error("no flows were pruned, because some documents could not be applied");
         }
         sent.and(removed)?;
         if client.format == Format::Table {
@@ -126,14 +126,14 @@ impl Apply {
         let query = if self.dry_run { vec![("dry_run", "true".to_owned())] } else { Vec::new() };
         let mut body = Vec::new();
         for found in chunk {
-            // Plain data with text keys; writing it to memory does not fail.
+            // Serialising plain data with string keys into memory cannot fail.
             serde_json::to_writer(&mut body, found.spec.document()).unwrap_or_default();
             body.push(b'\n');
         }
         client.request(Method::POST, &["v1", "flows"], &query).header(CONTENT_TYPE, "application/x-ndjson").body(body)
     }
 
-    /// Removes what is not named, all of it, even if some of it cannot be.
+    /// Removes the flows that are not in the files. A failed removal does not stop the others.
     async fn remove(&self, client: &Client, all: &Gathered, done: &mut Done) -> Result<(), Failure> {
         let kept: BTreeSet<&str> = all.found.iter().map(|f| f.spec.id.as_str()).collect();
         let (_, flows) = client.flows(&[]).await?;
@@ -145,8 +145,8 @@ impl Apply {
             let ids: BTreeSet<&str> = there.found.iter().map(|found| found.spec.id.as_str()).collect();
             if let Some(flow) = surplus.iter().find(|id| ids.contains(id.as_str())) {
                 return Err(Failure::Conflict(format!(
-                    "nothing was removed: {flow} is in {}, which was not read, for its ending; name the file with -f, or take \
-                     it out of the directory",
+                    "no flows were pruned: {flow} is defined in {}, which was skipped because of its \
+                     extension; pass the file with -f, or move it out of the directory",
                     file.display()
                 )));
             }
@@ -165,7 +165,7 @@ impl Apply {
         while let Some((id, gone)) = removals.next().await {
             bar.inc(1);
             match gone {
-                // Somebody else removed it meanwhile, which is what was wanted.
+                // If another client has already removed the flow, the outcome is the same.
                 Ok(_) | Err(Failure::NotFound(_)) => done.removed.push(id),
                 Err(failure) => failures.note(&id, failure)?,
             }
@@ -175,15 +175,15 @@ impl Apply {
     }
 }
 
-/// Files with another ending than documents have are not read, unless flows would be removed that stand there. Pipes and
-/// long files are something else.
+/// Reads a file that was skipped because of its extension, so that `--prune` does not remove flows defined in it. Pipes
+/// and very large files are treated as empty.
 fn perhaps_documents(file: &Path) -> Gathered {
     let is_short = std::fs::metadata(file).is_ok_and(|found| found.is_file() && found.len() <= PERHAPS_MAX);
     let text = if is_short { std::fs::read_to_string(file).unwrap_or_default() } else { String::new() };
     Gathered::from_text(&file.display().to_string(), &text)
 }
 
-/// A bar on standard error for work that takes a while; none where nobody looks.
+/// Returns a progress bar on standard error. It is hidden for small jobs, and if standard error is not a terminal.
 fn bar(length: usize, word: &'static str) -> ProgressBar {
     if length <= CHUNK {
         return ProgressBar::hidden();
@@ -208,7 +208,7 @@ fn tell(format: Format, done: &Done) -> Result<(), Failure> {
         let why = failed.error.as_ref().map_or("", |e| e.detail.as_str());
         error(&format!("{}: {why}", failed.id));
     }
-    // A handful is named one by one; of thousands the numbers say more.
+    // List flows individually only if there are few. For thousands, the totals are more useful.
     if view.outcomes.len() <= 20 {
         let changed = |o: &&OutcomeView| !matches!(o.outcome.as_str(), "failed" | "unchanged");
         view.outcomes.iter().filter(changed).try_for_each(|o| show::line(format!("{} {}", o.id, o.outcome)))?;
@@ -228,6 +228,6 @@ fn tell(format: Format, done: &Done) -> Result<(), Failure> {
     if view.failed > 0 {
         parts.push(format!("{} failed", view.failed));
     }
-    let dry = if done.dry_run { " (a dry run: nothing was changed)" } else { "" };
+    let dry = if done.dry_run { " (dry run: nothing was changed)" } else { "" };
     show::line(format!("{}{dry}", parts.join(", ")))
 }

@@ -26,7 +26,7 @@ use crate::{
 /// The arguments of `tenure cluster export`.
 #[derive(Args)]
 pub(super) struct Export {
-    /// Write to this file, which only its owner can read [default: standard output].
+    /// Write the export to this file, with permissions for its owner only [default: standard output].
     #[arg(short, long, value_name = "FILE")]
     file: Option<PathBuf>,
 }
@@ -37,7 +37,7 @@ pub(super) struct Import {
     /// A file from `tenure cluster export`, or - for standard input.
     #[arg(short, long, value_name = "FILE")]
     file: PathBuf,
-    /// A file with the exporting cluster's TENURE_SECRET, if this cluster has a different one.
+    /// A file that contains the exporting cluster's TENURE_SECRET. Required if this cluster has a different secret.
     #[arg(long, value_name = "FILE")]
     old_secret_file: Option<PathBuf>,
 }
@@ -52,8 +52,8 @@ impl Export {
         let keys_in_clear = export.sealing.as_ref().is_some_and(|keys| keys.clear.is_some());
         if keys_in_clear {
             note(
-                "this cluster has no TENURE_SECRET, so the keys in the export are in clear: anybody who can read it can \
-                 read the flows' secrets",
+                "this cluster has no TENURE_SECRET, so the encryption keys in the export are unprotected: \
+                 anyone who can read the export can read the flows' secrets",
             );
         }
         let Some(file) = self.file.as_deref().filter(|file| *file != Path::new("-")) else {
@@ -116,7 +116,8 @@ impl Import {
         parse(&bytes)
     }
 
-    /// The secret itself is not sent, because it also grants access to the exporting cluster.
+    /// Derives the sealing keys from `--old-secret-file`. The secret itself is not sent, because it also grants access
+    /// to the exporting cluster.
     fn old_keys(&self) -> Result<Vec<String>, Failure> {
         let Some(file) = &self.old_secret_file else { return Ok(Vec::new()) };
         let secrets = SecretSource::File(file.clone()).read();
@@ -130,21 +131,22 @@ pub(super) async fn acknowledge(client: &Client) -> Result<(), Failure> {
     if client.format != Format::Table {
         return show::json(client.format, &view);
     }
-    show::line(if view.acknowledged { "the loss is acknowledged" } else { "there is no loss to acknowledge" })
+    show::line(if view.acknowledged { "the data loss is acknowledged" } else { "there is no data loss to acknowledge" })
 }
 
 fn parse(bytes: &[u8]) -> Result<ExportView, String> {
     if bytes.trim_ascii().is_empty() {
-        return Err("it is empty".to_owned());
+        return Err("the file is empty".to_owned());
     }
     let header: ExportHeader = serde_json::from_slice(bytes).map_err(|error| match error.classify() {
-        Category::Eof => format!("it is truncated after {} bytes; copy or export it again", bytes.len()),
+        Category::Eof => format!("the file is truncated after {} bytes; copy or export it again", bytes.len()),
         Category::Io | Category::Syntax | Category::Data => format!(
-            "it is not a file from `tenure cluster export` ({error}); use `tenure apply` for flow and catalog documents"
+            "the file is not from `tenure cluster export` ({error}); use `tenure apply` for flow and catalog \
+             documents"
         ),
     })?;
     header.check()?;
-    serde_json::from_slice(bytes).map_err(|error| format!("it is damaged: {error}"))
+    serde_json::from_slice(bytes).map_err(|error| format!("the file is damaged: {error}"))
 }
 
 /// Replaces the file in one step, so that a failure leaves the previous backup intact.

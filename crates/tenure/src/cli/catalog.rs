@@ -1,4 +1,4 @@
-//! `tenure catalog`: lists of feeds that the cluster reads by itself.
+//! `tenure catalog`: manages catalogs, the lists of feeds that the cluster reads periodically.
 
 mod told;
 
@@ -24,64 +24,64 @@ use crate::{
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
-  tenure catalog check customers.yaml    what its rows would do
-  tenure apply -f customers.yaml         from now on each row is a flow
-  tenure catalog show customers          bad rows, and what waits for you
+  tenure catalog check customers.yaml    preview the flows that the rows would create
+  tenure apply -f customers.yaml         create the catalog, which runs a flow for each row
+  tenure catalog show customers          show bad rows and changes that need approval
 
-`tenure schema catalog` prints the schema of the document.";
+Run `tenure schema catalog` for the schema of a catalog document.";
 
-/// A read takes a minute at most, and another one may be under way before it.
+/// Maximum time to wait for a catalog read. A read takes at most a minute, and may be queued behind another one.
 const READ_PATIENCE: Duration = Duration::from_secs(150);
-/// Flows are waited for while some are created within this.
+/// Stop waiting for a catalog's new flows if none is created for this long.
 const CREATE_PATIENCE: Duration = Duration::from_secs(10);
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
-/// What to look at or to do.
+/// The subcommands of `tenure catalog`.
 #[derive(Subcommand)]
 pub(super) enum Catalog {
-    /// All catalogs, and how they are doing.
+    /// List all catalogs and their status.
     #[command(visible_alias = "list")]
     Ls,
-    /// One catalog: its bad rows, and what waits for a person.
+    /// Show a catalog's status, its bad rows, and any changes that are held for approval.
     Show {
-        /// Its name.
+        /// The name of the catalog.
         name: String,
     },
-    /// Have a server read the list and say what it would do; changes nothing.
+    /// Preview a catalog: a server reads its rows and reports what would change, without changing anything.
     Check {
-        /// Files, directories, or - for standard input.
+        /// Files or directories with catalog documents, or - for standard input.
         #[arg(required = true, value_name = "FILE")]
         files: Vec<String>,
     },
-    /// Read the list now.
+    /// Read a catalog's rows now, instead of waiting for the next scheduled read.
     Read {
-        /// Its name.
+        /// The name of the catalog.
         name: String,
     },
-    /// Let held removals happen, or changes go on.
+    /// Approve the removals or changes that a catalog is holding back.
     Approve {
-        /// Its name.
+        /// The name of the catalog.
         name: String,
-        /// Names exactly what `show` has shown.
+        /// The digest printed by `tenure catalog show`. It identifies exactly which removals or changes you approve.
         digest: String,
     },
-    /// Remove a catalog; its flows go on, as nobody's.
+    /// Remove a catalog. Its flows keep running, unmanaged, unless you pass --with-flows.
     #[command(visible_alias = "remove")]
     Rm {
-        /// Its name.
+        /// The name of the catalog.
         name: String,
-        /// Remove its flows, too.
+        /// Also remove the catalog's flows.
         #[arg(long)]
         with_flows: bool,
     },
 }
 
-/// What became of a catalog that was applied or read.
+/// The result of applying or reading a catalog.
 #[derive(Serialize)]
 pub(super) struct Applied {
     #[serde(flatten)]
     outcome: CatalogOutcomeView,
-    /// How it was doing after the read; none in a dry run.
+    /// The catalog's status after the read, or `None` in a dry run.
     #[serde(skip_serializing_if = "Option::is_none")]
     status: Option<CatalogLine>,
 }
@@ -119,7 +119,7 @@ impl Catalog {
                     client.delete(&["v1", "catalogs", name], &[("with_flows", with_flows.to_string())]).await?;
                 say(
                     outcome,
-                    if *with_flows { "it is being removed with its flows" } else { "removed; its flows go on" },
+                    if *with_flows { "removing the catalog and its flows" } else { "removed; its flows keep running" },
                 )
             }
         }
@@ -132,7 +132,10 @@ async fn check(client: &Client, files: &[String]) -> Result<(), Failure> {
         return Err(Failure::Documents(all.mistakes));
     }
     if all.catalogs.is_empty() {
-        return Err(Failure::failed(format!("there is no document with the key `catalog` in {}", files.join(", "))));
+        return Err(Failure::failed(format!(
+            "no catalog documents (with the key `catalog`) found in {}",
+            files.join(", ")
+        )));
     }
     let mut is_well = true;
     for found in &all.catalogs {
@@ -144,7 +147,7 @@ async fn check(client: &Client, files: &[String]) -> Result<(), Failure> {
     if is_well { Ok(()) } else { Err(Failure::Said(1)) }
 }
 
-/// Applies a catalog, and waits for its read.
+/// Applies a catalog and, unless this is a dry run, waits until its rows have been read.
 pub(super) async fn apply(client: &Client, document: &CatalogDocument, dry_run: bool) -> Result<Applied, Failure> {
     let name = document.catalog.as_str();
     let request = client.request(Method::PUT, &["v1", "catalogs", name], &[("dry_run", dry_run.to_string())]);
@@ -153,7 +156,7 @@ pub(super) async fn apply(client: &Client, document: &CatalogDocument, dry_run: 
     Ok(Applied { outcome, status })
 }
 
-/// How the catalog is doing once it is read and its new flows are created.
+/// Waits until the catalog has been read and its new flows have been created, and returns its status.
 async fn after_read(client: &Client, name: &str) -> Result<CatalogLine, Failure> {
     let spinner = ProgressBar::new_spinner();
     let (mut end, mut left) = (Instant::now() + READ_PATIENCE, None);
@@ -165,11 +168,13 @@ async fn after_read(client: &Client, name: &str) -> Result<CatalogLine, Failure>
         if left == Some(0) || Instant::now() > end {
             spinner.finish_and_clear();
             if left.is_none() {
-                line.error = Some("no read has ended yet; is there a coordinator?".to_owned());
+                line.error = Some(
+                    "timed out waiting for the read; check that `tenure cluster status` shows a coordinator".to_owned(),
+                );
             }
             return Ok(line);
         }
-        spinner.set_message(left.map_or(format!("{name} is read"), |left| format!("{left} flows are to be created")));
+        spinner.set_message(left.map_or(format!("reading {name}"), |left| format!("{left} flows left to create")));
         spinner.tick();
         tokio::time::sleep(LOOK_EVERY).await;
     }
@@ -180,7 +185,7 @@ impl Applied {
         self.status.as_ref().and_then(|it| it.error.as_ref()).or_else(|| self.outcome.preview.as_ref()?.error.as_ref())
     }
 
-    /// True if the read counted.
+    /// Whether the catalog was read successfully.
     pub(super) fn is_well(&self) -> bool {
         self.error().is_none()
     }
@@ -193,7 +198,7 @@ impl Applied {
         preview.iter().try_for_each(|it| show::line(format!("{name} would be {outcome}: {}", told::forecast(it))))?;
         self.status.iter().try_for_each(|it| show::line(format!("{name} {outcome}: {}", told::summary(it))))?;
         if let Some(why) = self.error() {
-            error(&format!("{name}: the read does not count, and changes no flow: {}", show::printable(why)));
+            error(&format!("{name}: the read failed, so no flows were changed: {}", show::printable(why)));
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! The public HTTP API, as the commands use it.
+//! The commands' client for the public HTTP API.
 
 use std::{cell::LazyCell, time::Duration};
 
@@ -18,16 +18,17 @@ use crate::{
     identity::{access::cluster_of, authority::client_of, http},
 };
 
-/// Where a node answers that was told nothing else.
+/// The API address of a node with default settings.
 const SERVER: &str = "http://127.0.0.1:7070";
-/// The variable with the token. There is no flag: everybody on a machine reads those.
+/// The environment variable that holds the API token. There is no flag for it, because other users of a machine can
+/// read command lines.
 const TOKEN: &str = "TENURE_TOKEN";
-/// A node that does not accept a connection within this is not there.
+/// Maximum time to wait for a node to accept a connection.
 const CONNECT_PATIENCE: Duration = Duration::from_secs(3);
-/// How many flows are asked for at a time.
+/// Number of flows to request per page.
 const PAGE: usize = 2000;
 
-/// One server, and how its answers are shown.
+/// An HTTP client for one node, together with the output format.
 pub(super) struct Client {
     server: Url,
     http: reqwest::Client,
@@ -41,7 +42,7 @@ impl Client {
         Ok(Client { server, http, format: ask.output })
     }
 
-    /// Whom to ask, and with what.
+    /// Returns the node's URL, and a client builder that is set up with the TLS configuration and API token for it.
     pub(super) fn ways(ask: &Ask) -> Result<(Url, ClientBuilder), Failure> {
         let own = LazyCell::new(|| Own::read().ok());
         let own_url = || own.as_ref().map_or_else(|| SERVER.to_owned(), Own::url);
@@ -50,13 +51,17 @@ impl Client {
         let usage = |why: String| Failure::Usage(format!("--server {asked}: {why}"));
         let server = Url::parse(&given).map_err(|error| usage(error.to_string()))?;
         if !matches!(server.scheme(), "http" | "https") || server.host().is_none() {
-            return Err(usage(format!("give a URL such as {SERVER}")));
+            return Err(usage(format!("expected a URL such as {SERVER}")));
         }
         let builder = if server.scheme() == "https" {
             let token = std::env::var(TOKEN).ok().filter(|token| !token.trim().is_empty());
             let token = token.or_else(|| own.as_ref()?.token());
-            let token = token.ok_or_else(|| usage(format!("set {TOKEN}; `tenure token NAME` on a node prints one")))?;
-            let none = || usage(format!("{TOKEN} has no token of `tenure token`"));
+            let token = token.ok_or_else(|| {
+                usage(format!(
+                    "an API token is required; create one with `tenure token NAME` on a node, and set {TOKEN} to it"
+                ))
+            })?;
+            let none = || usage(format!("{TOKEN} does not contain a token from `tenure token`"));
             let tls = client_of(&cluster_of(&token).ok_or_else(none)?);
             let shown = HeaderValue::from_str(&format!("Bearer {}", token.trim())).map_err(|_| none())?;
             http::client(tls.map_err(|error| Failure::failed(error.to_string()))?)
@@ -88,7 +93,8 @@ impl Client {
         self.read(self.request(Method::DELETE, path, query)).await
     }
 
-    /// All flows that fit, page by page. Each page is as of one revision; the last one's is told.
+    /// Fetches all flows that match the filter, page by page. Pages may be from different revisions; the revision of
+    /// the last page is returned.
     pub(super) async fn flows(&self, filter: &[(&str, String)]) -> Result<(u64, Vec<FlowLine>), Failure> {
         let mut flows = Vec::new();
         let mut cursor: Option<String> = None;
@@ -105,7 +111,7 @@ impl Client {
         }
     }
 
-    /// A request; every part of the path is one segment of it, whatever it holds.
+    /// Builds a request. Each element of `path` becomes exactly one path segment, and is escaped as needed.
     pub(super) fn request(&self, method: Method, path: &[&str], query: &[(&str, String)]) -> RequestBuilder {
         let mut url = self.server.clone();
         if let Ok(mut segments) = url.path_segments_mut() {
@@ -117,15 +123,20 @@ impl Client {
         self.http.request(method, url)
     }
 
-    /// Sends it, and reads the answer or the problem.
+    /// Sends a request and parses the JSON response. An error response becomes a `Failure`.
     pub(super) async fn read<T: DeserializeOwned>(&self, request: RequestBuilder) -> Result<T, Failure> {
         let answer = self.send(request).await?;
         let body = answer.bytes().await.map_err(|error| self.unreachable(&error))?;
-        self.parse(&body)
-            .map_err(|error| Failure::failed(format!("{} answered in words of another version: {error}", self.server)))
+        self.parse(&body).map_err(|error| {
+            Failure::failed(format!(
+                "cannot parse the response from {}, which may be running a different release: {error}",
+                self.server
+            ))
+        })
     }
 
-    /// Reads a server's JSON. For people, the control characters of its texts are escaped here, once for all commands.
+    /// Parses JSON from a server. For table output, control characters in its strings are escaped here, so that no
+    /// command has to do it.
     pub(super) fn parse<T: DeserializeOwned>(&self, json: &[u8]) -> serde_json::Result<T> {
         if self.format != Format::Table || json.iter().all(|byte| *byte < 0x7f && *byte != b'\\') {
             return serde_json::from_slice(json);
@@ -133,7 +144,7 @@ impl Client {
         serde_json::from_value(printable(serde_json::from_slice(json)?))
     }
 
-    /// Sends it; an answer that is no success is a failure.
+    /// Sends a request, and turns a response with an error status into a `Failure`.
     pub(super) async fn send(&self, request: RequestBuilder) -> Result<Response, Failure> {
         let answer = request.send().await.map_err(|error| self.unreachable(&error))?;
         let status = answer.status();
@@ -148,19 +159,21 @@ impl Client {
     }
 
     fn foreign(&self, status: StatusCode) -> Failure {
-        Failure::failed(format!("{} answered {status} without saying why; is it a tenure node?", self.server))
+        Failure::failed(format!("{} responded with {status} and no error details; is it a Tenure node?", self.server))
     }
 
     fn unreachable(&self, error: &reqwest::Error) -> Failure {
         let why = http::innermost(error);
         if why.starts_with("invalid peer certificate") {
             return Failure::Unavailable(format!(
-                "{} is not the cluster that {TOKEN} is for, or its secret was changed ({why})\n  `tenure token NAME` on a node prints another one",
+                "{} is not the cluster that {TOKEN} was created for, or the cluster's secret has changed \
+                 ({why})\n  create a new API token with `tenure token NAME` on a node",
                 self.server.as_str().trim_end_matches('/')
             ));
         }
         Failure::Unavailable(format!(
-            "{} cannot be reached: {}\n  start a node with `tenure up`, or name one with --server or TENURE_SERVER",
+            "{} cannot be reached: {}\n  start a node with `tenure up`, or specify one with --server or \
+             TENURE_SERVER",
             self.server.as_str().trim_end_matches('/'),
             why
         ))
@@ -172,7 +185,7 @@ fn printable(value: Value) -> Value {
         Value::String(text) => show::printable(&text).into(),
         Value::Array(items) => items.into_iter().map(printable).collect(),
         Value::Object(members) => {
-            // Documents are printed as JSON, and must stay what they are.
+            // Documents are printed as JSON, so they must not be altered.
             let is_document = |name: &str, value: &Value| matches!(name, "spec" | "samples") && !value.is_string();
             let member = |(name, value): (String, Value)| {
                 (show::printable(&name), if is_document(&name, &value) { value } else { printable(value) })

@@ -1,4 +1,4 @@
-//! `tenure cluster`: the cluster as a whole.
+//! `tenure cluster`: commands for the cluster as a whole.
 
 use std::time::Duration;
 
@@ -8,23 +8,26 @@ use serde_json::json;
 use super::{backup, client::Client, failure::Failure, format::Format, show};
 use crate::api::views::{ClusterView, MemberGoneView, NodePage, RekeyView};
 
-/// What to look at or to do.
+/// The subcommands of `tenure cluster`.
 #[derive(Subcommand)]
 pub(super) enum ClusterCommand {
-    /// The store, the coordinator, the health.
+    /// Show the cluster's health and problems, its coordinator, and the status of the store.
     Status,
-    /// Wait until the cluster is healthy, no flow is moving and all flows run; for deployment scripts.
+    /// Wait until the cluster is healthy, no flow is moving and all flows are running (for deployment scripts).
     Wait(super::wait::Wait),
-    /// Who keeps the store, who votes, who runs flows.
+    /// List the cluster's members, with their type (the --role setting) and their part in the store's quorum.
     Members,
-    /// Remove a server that is gone for good; it no longer counts for the quorum.
+    /// Remove a server that is permanently gone, so that it no longer counts towards quorum.
     Remove {
-        /// Its name.
+        /// The name of the server.
         name: String,
     },
-    /// Seal all secrets under a new key, which former values of TENURE_SECRET do not open; no flow restarts.
+    /// Encrypt all sealed secrets with a new key, which previous values of TENURE_SECRET cannot unlock.
+    ///
+    /// No flows are restarted.
     Rekey {
-        /// Give up keys whose TENURE_SECRET is lost; what they have sealed has to be applied again.
+        /// Discard keys whose TENURE_SECRET has been lost. Secrets that were encrypted with those keys must be applied
+        /// again.
         #[arg(long)]
         force: bool,
     },
@@ -32,7 +35,8 @@ pub(super) enum ClusterCommand {
     Export(backup::Export),
     /// Create the flows and catalogs of an export; existing ones are never replaced.
     Import(backup::Import),
-    /// Clear the complaint that the store's database has lost flows or catalogs.
+    /// Acknowledge that the store's database has lost flows or catalogs, which clears that problem from `cluster
+    /// status`.
     Acknowledge,
 }
 
@@ -56,7 +60,7 @@ async fn remove(client: &Client, name: &str) -> Result<(), Failure> {
     if client.format != Format::Table {
         return show::json(client.format, &gone);
     }
-    show::line(format!("{name} is no member any more; started again, it joins anew"))
+    show::line(format!("{name} was removed from the cluster; if it is started again, it joins as a new member"))
 }
 
 async fn rekey(client: &Client, force: bool) -> Result<(), Failure> {
@@ -64,7 +68,7 @@ async fn rekey(client: &Client, force: bool) -> Result<(), Failure> {
     if client.format != Format::Table {
         return show::json(client.format, &done);
     }
-    show::line(format!("a new key has sealed {}", show::count(done.records, "record")))
+    show::line(format!("re-encrypted {} with a new key", show::count(done.records, "record")))
 }
 
 async fn status(client: &Client) -> Result<(), Failure> {
@@ -77,9 +81,9 @@ async fn status(client: &Client) -> Result<(), Failure> {
         ("coordinator", show::or_dash(cluster.coordinator)),
         ("engine", cluster.engine),
         ("revision", cluster.revision.to_string()),
-        ("cluster id", cluster.cluster_id),
+        ("cluster ID", cluster.cluster_id),
         ("lineage", cluster.lineage.to_string()),
-        ("answered by", cluster.answered_by),
+        ("reported by", cluster.answered_by),
     ];
     if let Some(raft) = cluster.raft {
         facts.push(("raft leader", show::or_dash(raft.leader)));
@@ -92,8 +96,8 @@ async fn status(client: &Client) -> Result<(), Failure> {
     if let Some(database) = cluster.database {
         let took = Duration::from_micros(database.answers_in_us).as_secs_f64() * 1000.0;
         let state = match database.error {
-            Some(error) => format!("fails: {error}"),
-            None if cluster.quorum => format!("answers in {took:.1} ms"),
+            Some(error) => format!("failing: {error}"),
+            None if cluster.quorum => format!("responds in {took:.1} ms"),
             None => "unavailable".to_owned(),
         };
         facts.push(("database", format!("{}, {state}", database.place)));
@@ -106,7 +110,7 @@ async fn status(client: &Client) -> Result<(), Failure> {
     if cluster.keys_in_clear {
         facts.push((
             "secrets",
-            "sealed, but their keys lie in the store in clear; TENURE_SECRET protects them".to_owned(),
+            "encrypted, but the keys are in the store unprotected; set TENURE_SECRET to protect them".to_owned(),
         ));
     }
     if !cluster.complaints.is_empty() {
@@ -128,7 +132,7 @@ async fn members(client: &Client) -> Result<(), Failure> {
         Some(raft) if raft.learners.iter().any(|l| l == name) => "learner",
         Some(_) | None => "-",
     };
-    let mut table = show::table(&["NAME", "STATE", "ROLE", "STORE", "COORDINATOR", "PEER", "API", "VERSION"]);
+    let mut table = show::table(&["NAME", "STATE", "TYPE", "STORE", "COORDINATOR", "PEER", "API", "VERSION"]);
     for node in &page.nodes {
         table.add_row([
             node.name.clone(),
@@ -141,7 +145,7 @@ async fn members(client: &Client) -> Result<(), Failure> {
             show::or_dash(node.version.clone()),
         ]);
     }
-    // A voter that is down has no session, and is a member all the same.
+    // A voter that is down has no session and is missing from the node list, but it is still a member.
     let known = |name: &String| page.nodes.iter().any(|node| node.name == *name);
     for name in raft.iter().flat_map(|r| r.voters.iter().chain(&r.learners)).filter(|name| !known(name)) {
         table.add_row([name.as_str(), "gone", "-", part(name), "-", "-", "-", "-"]);

@@ -1,4 +1,4 @@
-//! `tenure completions`: for shells.
+//! `tenure completions`: prints a shell completion script.
 
 use std::io::{self, Write as _};
 
@@ -13,16 +13,16 @@ Examples:
   tenure completions zsh > ~/.zfunc/_tenure
   tenure completions fish > ~/.config/fish/completions/tenure.fish";
 
-/// Which shell.
+/// The arguments of `tenure completions`.
 #[derive(Args)]
 pub(super) struct Completions {
-    /// The shell.
+    /// The shell to generate completions for.
     shell: Shell,
 }
 
 impl Completions {
     pub(super) fn run(&self) -> Result<(), Failure> {
-        // Into memory first: the generator panics when its reader goes away.
+        // Generate into memory first, because the generator panics on a broken pipe.
         let mut text = Vec::new();
         clap_complete::generate(self.shell, &mut Cli::command(), "tenure", &mut text);
         Ok(io::stdout().lock().write_all(&text)?)

@@ -1,4 +1,4 @@
-//! `tenure director`: one of them, and what they know.
+//! `tenure director`: starts a director, or queries the running ones.
 
 use std::{process::ExitCode, time::Duration};
 
@@ -21,18 +21,25 @@ use crate::{
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
-  tenure director up                           the first, on 127.0.0.1:7072
-  tenure director up --listen 127.0.0.1:7073 --directors http://127.0.0.1:7072
-  curl -X PUT http://127.0.0.1:7072/v1/ads/files-eu -d '{\"url\": \"http://127.0.0.1:9000\", \"serves\": [\"/data/eu\"]}'
-  curl -L http://127.0.0.1:7073/data/eu/a.csv
-  tenure director downtime files-eu --for 2h --reason \"new disks\"";
+  Start a director on 127.0.0.1:7072, and a second one that shares its advertisements:
+    tenure director up
+    tenure director up --listen 127.0.0.1:7073 --directors http://127.0.0.1:7072
 
-/// A director that does not say within this that it lives is passed over.
+  Advertise a service to the first director, and reach it through the second:
+    curl -X PUT http://127.0.0.1:7072/v1/ads/files-eu \\
+      -d '{\"url\": \"http://127.0.0.1:9000\", \"serves\": [\"/data/eu\"]}'
+    curl -L http://127.0.0.1:7073/data/eu/a.csv
+
+  Stop sending clients to the service for two hours:
+    tenure director downtime files-eu --for 2h --reason \"new disks\"";
+
+/// A director that does not respond to a health check within this time is skipped.
 const PATIENCE: Duration = Duration::from_secs(3);
 
 #[derive(Args)]
 pub(super) struct Director {
-    /// Other directors, or the ones to ask, with commas between them; a URL with a path is a document that lists some.
+    /// Comma-separated URLs of directors: the peers for `director up`, or the directors to query for the other
+    /// commands. A URL with a path points to a document that lists directors.
     #[arg(long, global = true, env = "TENURE_DIRECTORS", value_name = "URL", value_delimiter = ',')]
     directors: Vec<String>,
     #[command(subcommand)]
@@ -49,21 +56,21 @@ enum Verb {
 
 #[derive(Subcommand)]
 enum Call {
-    /// The directors, and when each was last heard.
+    /// List the directors, and when each was last seen.
     Ls,
-    /// The services, when each was last heard, and why one is not offered.
+    /// List the advertised services, when each was last seen, and why a service is not being offered to clients.
     Ads,
-    /// Send no client to a service for a while.
+    /// Declare a downtime, during which no clients are redirected to a service.
     Downtime {
-        /// The service's name.
+        /// The name of the service.
         service: String,
-        /// For how long from now, such as 2h.
+        /// Duration of the downtime, starting now, such as 2h.
         #[arg(long = "for", value_name = "SPAN", required_unless_present = "end")]
         span: Option<Span>,
-        /// What clients are told.
+        /// An explanation that is shown to clients during the downtime.
         #[arg(long, value_name = "TEXT")]
         reason: Option<String>,
-        /// End it now.
+        /// End the service's downtime now.
         #[arg(long, conflicts_with_all = ["span", "reason"])]
         end: bool,
     },
@@ -93,8 +100,8 @@ async fn first_that_answers(mut given: Vec<String>, output: Format) -> Result<Cl
             }
         }
     }
-    let remedy = "start one with `tenure director up`, or name some with --directors";
-    Err(Failure::Unavailable(format!("no director answers: {}\n  {remedy}", silent.join("; "))))
+    let remedy = "start one with `tenure director up`, or specify directors with --directors";
+    Err(Failure::Unavailable(format!("no director is reachable: {}\n  {remedy}", silent.join("; "))))
 }
 
 impl Call {
@@ -102,7 +109,7 @@ impl Call {
         match self {
             Call::Ls => {
                 let all: DirectorsView = client.get(&["v1", "directors"], &[]).await?;
-                let mut table = show::table(&["DIRECTOR", "LAST HEARD"]);
+                let mut table = show::table(&["DIRECTOR", "LAST SEEN"]);
                 table.add_rows(all.directors.iter().map(|it| [it.url.to_string(), ago(it.heard_ms)]));
                 if client.format == Format::Table {
                     show::print(&table)
@@ -120,7 +127,7 @@ impl Call {
                 let ad: AdView =
                     client.read(client.request(Method::PUT, &["v1", "downtimes", &service], &[]).json(&body)).await?;
                 if ad.url.is_none() {
-                    note(&format!("no service {service} is known; is the name right?"));
+                    note(&format!("no service named {service} is known; check the name"));
                 }
                 if client.format == Format::Table { tell(&[ad]) } else { show::json(client.format, &ad) }
             }
@@ -129,7 +136,7 @@ impl Call {
 }
 
 fn tell(ads: &[AdView]) -> Result<(), Failure> {
-    let mut table = show::table(&["SERVICE", "STATE", "URL", "SERVES", "LAST HEARD", "WHY"]);
+    let mut table = show::table(&["SERVICE", "STATE", "URL", "SERVES", "LAST SEEN", "REASON"]);
     for AdView { name, url, serves, flows, heard_ms, state, detail } in ads {
         let serves =
             Vec::from_iter(serves.iter().cloned().chain((*flows > 0).then(|| show::count(*flows, "flow")))).join(" ");

@@ -1,4 +1,4 @@
-//! `tenure events`: what happens, as it happens.
+//! `tenure events`: prints cluster events as they happen.
 
 use std::time::Duration;
 
@@ -16,39 +16,41 @@ use crate::api::views::EventView;
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
-  tenure events                                   until Ctrl-C
-  tenure events --flow acme.trades                one flow
-  tenure events --output ndjson | jq .detail      for programs";
+  tenure events                                   print new events until Ctrl-C
+  tenure events --flow acme.trades                print only the events of one flow
+  tenure events --output ndjson | jq .detail      print one JSON object per event, for scripts";
 
-/// How long to wait before asking a server again that went away.
+/// Delay before reconnecting after the event stream was interrupted.
 const AGAIN_AFTER: Duration = Duration::from_secs(1);
 
-/// Which events.
+/// The arguments of `tenure events`.
 #[derive(Args)]
 pub(super) struct Events {
-    /// Only events of this flow.
+    /// Show only the events of this flow.
     #[arg(long)]
     flow: Option<String>,
-    /// Only events of this node.
+    /// Show only the events of this node.
     #[arg(long)]
     node: Option<String>,
-    /// Go on after the event with this id, as far as it is kept.
+    /// Start after the event with this ID, as far as the server still has those events. To see all past events that the
+    /// server n1 has kept, use n1:0.
     #[arg(long, value_name = "ID")]
     after: Option<String>,
 }
 
 impl Events {
-    /// Prints the events until nobody reads them.
+    /// Prints events until standard output is closed.
     pub(super) async fn run(&self, client: &Client) -> Result<(), Failure> {
         let mut query = Vec::new();
         query.extend(self.flow.clone().map(|flow| ("flow", flow)));
         query.extend(self.node.clone().map(|node| ("node", node)));
-        let lost = |why: &str| error(&format!("{why}; asking again"));
+        let lost = |why: &str| error(&format!("{why}; reconnecting"));
         follow(client, &query, self.after.clone(), lost, |event| show(client.format, &event)).await
     }
 }
 
-/// Hears what happens, for ever. Once the server has answered, it is asked again when it goes away, and `lost` is told why.
+/// Streams events to `on_event` indefinitely. After the first successful connection, it reconnects whenever the server
+/// becomes unavailable, and passes the error to `lost`.
 pub(super) async fn follow(
     client: &Client,
     query: &[(&str, String)],
@@ -93,7 +95,8 @@ async fn listen(
     Ok(())
 }
 
-/// Each event's data is one line; ids and kinds are in it, too.
+/// Parses one line of the server-sent event stream. Only `data:` lines matter, because each contains a complete event,
+/// including its ID and kind.
 fn event(client: &Client, line: &[u8]) -> Option<EventView> {
     client.parse(line.strip_prefix(b"data:")?).ok()
 }

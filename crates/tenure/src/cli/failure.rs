@@ -1,4 +1,4 @@
-//! How a command fails: what it says, and its exit code.
+//! Command failures, with their messages and exit codes.
 
 use std::{
     fmt::Display,
@@ -13,24 +13,24 @@ use tenure_core::text::{printable_json, printable_lines};
 use super::format::Format;
 use crate::{api::problem::Problem, documents::Mistake};
 
-/// Why a command did not do what it was asked.
+/// The reason why a command failed.
 #[derive(Debug)]
 pub(super) enum Failure {
-    /// Something went wrong (1).
+    /// A general error (exit code 1).
     Failed(String),
-    /// It was asked in the wrong way (2).
+    /// The arguments are invalid (exit code 2).
     Usage(String),
-    /// There is no such thing (3).
+    /// The flow, node or other object does not exist (exit code 3).
     NotFound(String),
-    /// It conflicts with what is there (4).
+    /// The request conflicts with the cluster's current state (exit code 4).
     Conflict(String),
-    /// The cluster cannot be reached, or takes no writes (5).
+    /// The cluster is unreachable or does not accept writes (exit code 5).
     Unavailable(String),
-    /// Documents are wrong (1).
+    /// The documents contain errors (exit code 1).
     Documents(Vec<Mistake>),
-    /// Nobody reads the output any more (0).
+    /// The reader of standard output has closed the pipe (exit code 0).
     Unread,
-    /// All has been said already; with the code that it ends with.
+    /// The errors have already been printed, and only this exit code remains to be returned.
     Said(u8),
 }
 
@@ -39,17 +39,17 @@ impl Failure {
         Failure::Failed(message.into())
     }
 
-    /// There is nothing in what was given.
+    /// Returns the failure for files that contain no flow documents.
     pub(super) fn no_document(files: &[String]) -> Failure {
-        Failure::Failed(format!("there is no flow document in {}", files.join(", ")))
+        Failure::Failed(format!("no flow documents found in {}", files.join(", ")))
     }
 
-    /// Says what went wrong, and answers with the exit code.
+    /// Prints the error and returns the exit code.
     pub(super) fn report(self, format: Format) -> ExitCode {
         ExitCode::from(self.say(format))
     }
 
-    /// Says what went wrong, on standard error; the exit code is the caller's to give.
+    /// Prints the error to standard error, and returns the exit code as a number.
     fn say(self, format: Format) -> u8 {
         let code = self.code();
         match (self, format) {
@@ -57,7 +57,7 @@ impl Failure {
             (Failure::Documents(mistakes), Format::Table) => documents(&mistakes),
             (Failure::Documents(mistakes), Format::Json | Format::Ndjson) => {
                 let mistakes: Vec<String> = mistakes.iter().map(ToString::to_string).collect();
-                let message = "the documents are not right; nothing was done with them";
+                let message = "the documents contain errors; nothing was changed";
                 line(printable_json(
                     &json!({ "error": { "message": message, "exit_code": code, "mistakes": mistakes } }).to_string(),
                 ));
@@ -80,7 +80,7 @@ impl Failure {
     }
 
     fn about(self, what: &str) -> Failure {
-        // Many say of what they are by themselves.
+        // Many messages already begin with their subject, so do not repeat it.
         let said = |message: String| if message.starts_with(what) { message } else { format!("{what}: {message}") };
         match self {
             Failure::Failed(m) => Failure::Failed(said(m)),
@@ -105,51 +105,53 @@ impl Failure {
     }
 }
 
-/// The failures of a command that goes on after one: each is said at once, the worst is kept.
+/// Collects the failures of a command that continues after an error. Each failure is printed immediately, and the
+/// highest exit code is kept.
 pub(super) struct Failures {
     format: Format,
     worst: Option<u8>,
 }
 
 impl Failures {
-    /// None so far; they will be said in that format.
+    /// Creates an empty collection that prints failures in `format`.
     pub(super) fn new(format: Format) -> Failures {
         Failures { format, worst: None }
     }
 
-    /// Says it of what it befell, and goes on.
+    /// Prints a failure, prefixed with `what` it concerns, so that the command can continue.
     ///
     /// # Errors
-    /// If nobody reads the output any more, there is nothing to go on for.
+    /// Returns the failure itself if standard output is closed, because there is then no point in continuing.
     pub(super) fn note(&mut self, what: &str, failure: Failure) -> Result<(), Failure> {
         if let Failure::Unread = failure {
             return Err(failure);
         }
-        // The codes rise with what they mean: not found, a conflict, no cluster.
+        // Higher exit codes are more severe: not found, then conflict, then cluster unavailable.
         self.worst = self.worst.max(Some(failure.about(what).say(self.format)));
         Ok(())
     }
 
-    /// How the command ends.
+    /// Returns the overall result of the command.
     ///
     /// # Errors
-    /// If something failed.
+    /// Returns the highest exit code if any failure was recorded.
     pub(super) fn end(self) -> Result<(), Failure> {
         self.worst.map_or(Ok(()), |code| Err(Failure::Said(code)))
     }
 }
 
-/// One error line.
+/// Prints an error message to standard error.
 pub(super) fn error(message: &str) {
     line(format_args!("{} {}", "error:".red().bold(), printable_lines(message)));
 }
 
-/// Who has closed standard error still gets the exit code.
+/// Prints a line to standard error. Write errors are ignored, so that the exit code is right even if the stream is
+/// closed.
 fn line(text: impl Display) {
     let _unread = writeln!(anstream::stderr(), "{text}");
 }
 
-/// One line of advice, on standard error: what is read by programs stays as it is.
+/// Prints a note. It goes to standard error, so that it does not disturb programs that parse standard output.
 pub(super) fn note(message: &str) {
     line(format_args!("{} {}", "note:".bold(), printable_lines(message)));
 }
@@ -162,8 +164,8 @@ fn documents(mistakes: &[Mistake]) {
             line(printable_lines(&snippet).dimmed());
         }
     }
-    let documents = if mistakes.len() == 1 { "mistake" } else { "mistakes" };
-    error(&format!("{} {documents}; nothing was done with these documents", mistakes.len()));
+    let documents = if mistakes.len() == 1 { "error" } else { "errors" };
+    error(&format!("{} {documents} in the documents; nothing was changed", mistakes.len()));
 }
 
 impl From<io::Error> for Failure {

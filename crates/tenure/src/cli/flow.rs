@@ -1,4 +1,4 @@
-//! `tenure flow`: flows, and what one may want of them.
+//! `tenure flow`: lists, inspects and controls flows.
 
 use std::time::Duration;
 
@@ -19,82 +19,84 @@ use crate::api::views::{FlowLine, FlowView, PastView, RatesView, ReachedView, St
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
-  tenure flow ls --state waiting,unknown      what does not run
-  tenure flow ls --label customer=acme --node n2
-  tenure flow why acme.trades                 where it is, why there, since when, why it does not run
-  tenure flow suspend acme.trades acme.quotes answers when nothing of them enters the sink any more
-  tenure flow restart acme.trades --from-start   forget the position and read the feed from its start
-  tenure flow move acme.trades --to n3";
+  tenure flow ls --state waiting,unknown           list flows that are waiting or in an unknown state
+  tenure flow ls --label customer=acme --node n2   list one customer's flows on one node
+  tenure flow why acme.trades                      explain where a flow runs, or why it is not running
+  tenure flow suspend acme.trades acme.quotes      suspend two flows and wait until they stop writing
+  tenure flow restart acme.trades --from-start     discard the position and read from the beginning
+  tenure flow move acme.trades --to n3             hand a flow over to the node n3";
 
-/// What to do.
+/// The subcommands of `tenure flow`.
 #[derive(Subcommand)]
 pub(super) enum Flow {
     /// List flows.
     Ls {
-        /// Only in one of these states: pending, starting, running, waiting, suspended, unknown, ..
+        /// Show only flows in one of these states, separated by commas: pending, starting, running, waiting, unknown,
+        /// suspending, suspended, terminating, terminated.
         #[arg(long, value_name = "STATE,..")]
         state: Option<String>,
-        /// Only what this node has.
+        /// Show only flows that are assigned to this node.
         #[arg(long)]
         node: Option<String>,
-        /// Only with this label; may be given several times. A comma in it is written `\,`.
+        /// Show only flows with this label. Can be repeated. Write a comma in a value as `\,`.
         #[arg(long = "label", short = 'l', value_name = "K=V")]
         labels: Vec<String>,
-        /// Tokens and labels, too.
+        /// Also show each flow's fencing token and labels.
         #[arg(long)]
         wide: bool,
     },
-    /// One flow in full, with its document.
+    /// Show a flow's status, throughput and document.
     Show {
-        /// Its id.
+        /// The ID of the flow.
         id: String,
     },
-    /// Where a flow is, why there, since when, and why it does not run.
+    /// Explain a flow's state: where it runs and why, since when, and what keeps it from running.
     Why {
-        /// Its id.
+        /// The ID of the flow.
         id: String,
     },
-    /// Pause; answers when nothing of it enters the sink any more.
+    /// Suspend flows until they are resumed. Once the command returns, no more rows are written.
     Suspend(Stop),
-    /// Let it run again.
+    /// Resume suspended flows from their stored positions.
     Resume(Ids),
-    /// End it; answers when nothing of it enters the sink any more. Its record stays.
+    /// Terminate flows, but keep them listed. Once the command returns, no more rows are written.
     Terminate(Stop),
-    /// Start it anew where it is.
+    /// Restart flows on the same node.
     Restart {
         #[command(flatten)]
         ids: Ids,
-        /// Forget the position: the feed is read from its start.
+        /// Discard the stored position and read the feed from the beginning. Rows that are already in the sink are not
+        /// deleted, so they may be stored twice.
         #[arg(long)]
         from_start: bool,
     },
-    /// Move it to a node, by a planned hand-over.
+    /// Move flows to another node, with a graceful handover.
     Move {
         #[command(flatten)]
         ids: Ids,
-        /// The node.
+        /// The name of the target node.
         #[arg(long, value_name = "NODE")]
         to: String,
     },
-    /// End it and forget it.
+    /// Terminate flows and remove them from the cluster. Their data stays in the sink.
     Rm(Stop),
 }
 
-/// Which flows.
+/// The flows that a command applies to.
 #[derive(clap::Args)]
 pub(super) struct Ids {
-    /// Their ids.
+    /// The IDs of the flows.
     #[arg(required = true, value_name = "ID")]
     ids: Vec<String>,
 }
 
-/// Which flows are to stop.
+/// The arguments of the commands that stop flows.
 #[derive(clap::Args)]
 pub(super) struct Stop {
     #[command(flatten)]
     ids: Ids,
-    /// Do not insist on a sink that does not answer: its fence may stay down, and what a node that is
-    /// cut off still holds may enter it later.
+    /// Stop the flow even if its sink does not confirm the stop. The fence may then not be raised, so a node that is
+    /// cut off from the cluster may still write buffered records later.
     #[arg(long)]
     force: bool,
 }
@@ -133,7 +135,7 @@ impl Flow {
 }
 
 impl Ids {
-    /// One after another, all of them: each is told, whatever became of those before it.
+    /// Runs the command for each flow in turn and prints each result. A failure does not stop the remaining flows.
     async fn each(&self, client: &Client, verb: &str, options: Option<Value>) -> Result<(), Failure> {
         let mut failures = Failures::new(client.format);
         for id in &self.ids {
@@ -166,8 +168,8 @@ fn say(format: Format, verb: &str, reached: &ReachedView) -> Result<(), Failure>
 fn told(verb: &str, reached: &ReachedView) -> String {
     let ReachedView { id, state, .. } = reached;
     match verb {
-        "restart" => format!("{id} starts anew ({state})"),
-        "move" => format!("{id} is to be there ({state}); `tenure flow why {id}` shows where it is"),
+        "restart" => format!("{id} is restarting ({state})"),
+        "move" => format!("move of {id} requested ({state}); run `tenure flow why {id}` to see where it is"),
         _ => format!("{id} {state}"),
     }
 }
@@ -180,14 +182,14 @@ struct Listed<'a> {
 
 async fn ls(client: &Client, filter: &[(&str, String)], wide: bool) -> Result<(), Failure> {
     let (revision, mut flows) = client.flows(filter).await?;
-    // Thousands are kept, for their control planes' sake.
+    // Thousands of terminated transfers are kept for their control planes, so hide them unless a filter is given.
     flows.retain(|flow| !filter.is_empty() || flow.transfer.is_none() || flow.state != StateView::Terminated);
     if client.format != Format::Table {
         return show::list(client.format, &Listed { revision, flows: &flows }, &flows);
     }
     if flows.is_empty() {
         let none =
-            if filter.is_empty() { "there are no flows; `tenure apply -f FILE` brings some" } else { "no flow fits" };
+            if filter.is_empty() { "no flows; create some with `tenure apply -f FILE`" } else { "no flows match" };
         return show::line(none);
     }
     let header: &[&str] =
@@ -224,15 +226,15 @@ async fn show_one(client: &Client, id: &str) -> Result<(), Failure> {
         ("reason", flow.line.reason.as_ref().map_or("-".into(), |r| format!("{}: {}", r.code, r.detail))),
         ("node", show::or_dash(flow.line.node.as_ref())),
         ("token", show::or_dash(flow.line.token.as_ref())),
-        ("why there", flow.why.as_ref().map_or("-".into(), |w| w.detail.clone())),
+        ("placement", flow.why.as_ref().map_or("-".into(), |w| w.detail.clone())),
         ("generation", flow.line.generation.to_string()),
         ("labels", show::labels(&flow.line.labels)),
     ];
     if let Some(rates) = &flow.rates {
         facts.push(("rates", rates_line(rates)));
-        facts.push(("so far", totals_line(rates)));
+        facts.push(("totals", totals_line(rates)));
         facts.push((
-            "last bytes",
+            "last data",
             rates.last_record_age_ms.map_or("none yet".into(), |ms| format!("{} ago", ms_span(ms))),
         ));
     }
@@ -249,11 +251,11 @@ fn rates_line(rates: &RatesView) -> String {
 }
 
 fn totals_line(rates: &RatesView) -> String {
-    let aside = if rates.rejected > 0 { format!(", {} kept aside as bad", rates.rejected) } else { String::new() };
-    let again = if rates.repeated > 0 { format!(", {} came again", rates.repeated) } else { String::new() };
-    let unwanted = if rates.unwanted > 0 { format!(", {} left out", rates.unwanted) } else { String::new() };
+    let aside = if rates.rejected > 0 { format!(", {} rejected", rates.rejected) } else { String::new() };
+    let again = if rates.repeated > 0 { format!(", {} repeated", rates.repeated) } else { String::new() };
+    let unwanted = if rates.unwanted > 0 { format!(", {} filtered", rates.unwanted) } else { String::new() };
     format!(
-        "{} settled{aside}{again}{unwanted}, {} received by this holder",
+        "{} committed{aside}{again}{unwanted}, {} received by this holder",
         rates.settled,
         show::bytes(rates.bytes as f64)
     )
@@ -278,42 +280,42 @@ async fn why(client: &Client, id: &str) -> Result<(), Failure> {
     }
 }
 
-/// A flow's situation in sentences.
+/// Returns the text that `tenure flow why` prints.
 fn story(flow: &FlowView) -> String {
     let line = &flow.line;
     let mut said = vec![headline(flow)];
     if let Some(reason) = &line.reason {
-        said.push(format!("  because  {} ({})", reason.detail, reason.code));
-        said.extend(Code::named(&reason.code).map(|code| format!("  remedy   {}", code.about().remedy)));
+        said.push(format!("  reason      {} ({})", reason.detail, reason.code));
+        said.extend(Code::named(&reason.code).map(|code| format!("  remedy      {}", code.about().remedy)));
     }
     if let Some(error) = flow.last_error.as_ref().filter(|e| line.reason.as_ref() != Some(*e)) {
-        said.push(format!("  lately   {} ({})", error.detail, error.code));
+        said.push(format!("  last error  {} ({})", error.detail, error.code));
     }
     if let (Some(holder), Some(why)) = (&flow.holder, &flow.why) {
         let token = line.token.as_deref().unwrap_or("-");
-        said.push(format!("  there    {}; session s{}, token {token}", why.detail, holder.session));
-        said.extend(holder.leaving_to.as_ref().map(|to| format!("  leaving  to {to}")));
+        said.push(format!("  placement   {}; session s{}, fencing token {token}", why.detail, holder.session));
+        said.extend(holder.leaving_to.as_ref().map(|to| format!("  moving to   {to}")));
     }
     let mut earlier: Vec<&PastView> = flow.past.iter().rev().skip(usize::from(flow.holder.is_some())).collect();
     earlier.truncate(8);
     for (n, past) in earlier.iter().enumerate() {
-        let word = if n == 0 { "before" } else { "" };
-        said.push(format!("  {word:<8} {} (epoch {}): {}", past.node, past.epoch, past.why.detail));
+        let word = if n == 0 { "previously" } else { "" };
+        said.push(format!("  {word:<11} {} (epoch {}): {}", past.node, past.epoch, past.why.detail));
     }
     said.join("\n")
 }
 
 fn headline(flow: &FlowView) -> String {
     let FlowLine { id, state, node, desired, .. } = &flow.line;
-    let since = flow.state_for_ms.map(|ms| format!(", for at least {}", ms_span(ms))).unwrap_or_default();
+    let since = flow.state_for_ms.map(|ms| format!(" (for at least {})", ms_span(ms))).unwrap_or_default();
     match (state, node) {
         (StateView::Running, Some(node)) => format!("{id} is running on {node}{since}"),
         (StateView::Suspended, _) => {
-            format!("{id} is suspended: nothing of it enters the sink; `tenure flow resume {id}` lets it run")
+            format!("{id} is suspended and writes nothing to its sink; run `tenure flow resume {id}` to resume it")
         }
-        (StateView::Terminated, _) => format!("{id} is terminated: nothing of it enters the sink"),
-        (state, Some(node)) => format!("{id} should be {} and is {state}, on {node}{since}", asked(desired)),
-        (state, None) => format!("{id} should be {} and is {state}, on no node", asked(desired)),
+        (StateView::Terminated, _) => format!("{id} is terminated and writes nothing to its sink"),
+        (state, Some(node)) => format!("{id} should be {}, but is {state} on {node}{since}", asked(desired)),
+        (state, None) => format!("{id} should be {}, but is {state} and has no node", asked(desired)),
     }
 }
 
@@ -351,7 +353,8 @@ mod tests {
     fn why_tells_where_why_there_since_when_and_before() {
         assert_eq!(
             story(&view(json!({}))),
-            "a is running on n2, for at least 3m 12s\n  there    holder n1 gone; session s9, token 1.2.0\n  before   n1 (epoch 1): new"
+            "a is running on n2 (for at least 3m 12s)\n  placement   holder n1 gone; session s9, fencing \
+             token 1.2.0\n  previously  n1 (epoch 1): new"
         );
     }
 
@@ -362,7 +365,8 @@ mod tests {
         let said = story(&waiting);
         assert!(
             said.starts_with(
-                "a should be running and is pending, on no node\n  because  no node has zone=eu (no_node)\n  remedy "
+                "a should be running, but is pending and has no node\n  reason      no node has zone=eu \
+                 (no_node)\n  remedy "
             ),
             "{said}"
         );

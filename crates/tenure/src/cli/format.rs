@@ -1,13 +1,13 @@
-//! How answers are shown, and failures.
+//! The output format for results and errors.
 
 use clap::ValueEnum;
 
-/// How answers are shown.
+/// The output format of a command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub(super) enum Format {
-    /// For people.
+    /// Human-readable text and tables.
     Table,
-    /// One JSON document.
+    /// A single JSON document.
     Json,
     /// One JSON document per line.
     Ndjson,

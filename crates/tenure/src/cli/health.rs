@@ -7,14 +7,15 @@ use reqwest::Method;
 
 use super::{client::Client, failure::Failure, show};
 
-/// A node that does not respond within this time is frozen.
+/// A node that does not respond within this time is considered frozen.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What to check.
+/// The arguments of `tenure health`.
 #[derive(Args)]
 pub(super) struct Health {
-    /// Fail until the node has been ready, and while it cannot run flows that other nodes can. A later outage of the
-    /// store does not fail it. For platforms with only one check, such as Amazon ECS.
+    /// Check readiness instead of liveness. The check fails until the node has become ready once, and while it cannot
+    /// run flows that other nodes can. A later outage of the store does not fail it. Intended for platforms with only
+    /// one health check, such as Amazon ECS.
     #[arg(long)]
     ready: bool,
 }
@@ -23,9 +24,9 @@ impl Health {
     pub(super) async fn run(&self, client: &Client) -> Result<(), Failure> {
         let (request, success) = match self.ready {
             true => (client.request(Method::GET, &["readyz"], &[("once", "true".to_owned())]), "the node is ready"),
-            false => (client.request(Method::GET, &["healthz"], &[]), "the node answers"),
+            false => (client.request(Method::GET, &["healthz"], &[]), "the node is alive"),
         };
-        // Docker knows only the exit codes 0 and 1.
+        // Docker health checks accept only the exit codes 0 and 1.
         client.send(request.timeout(TIMEOUT)).await.map_err(|failure| match failure {
             Failure::Unavailable(why) => Failure::Failed(why),
             other => other,

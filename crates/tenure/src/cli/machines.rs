@@ -1,4 +1,5 @@
-//! Flows that write a file, and nodes on several machines: everybody would write a file of their own.
+//! Warns about flows that write to a SQLite file in a cluster of several machines, where each machine would write its
+//! own separate file.
 
 use std::net::SocketAddr;
 
@@ -11,15 +12,15 @@ use crate::{
     documents::Found,
 };
 
-/// Says so of documents alone, if one of them is about a file.
+/// Prints the warning if any document has a file sink. Used when there is no cluster to query.
 pub(super) fn warn_of_files(found: &[Found]) {
     if found.iter().any(|found| writes_file(&found.spec)) {
         note(ONE_MACHINE);
     }
 }
 
-/// Says so of flows that were applied, if they could really run on several machines. What was asked for is done,
-/// so a cluster that does not answer any more is no failure.
+/// Prints the warning for applied flows that could actually run on more than one machine. The apply has already
+/// succeeded, so an error while listing the nodes is ignored.
 pub(super) async fn warn_of_nodes(client: &Client, found: &[Found]) {
     if !found.iter().any(|found| writes_file(&found.spec)) {
         return;
@@ -40,8 +41,8 @@ fn writes_file(spec: &Spec) -> bool {
     matches!(spec.sink, Sink::Sqlite(_))
 }
 
-/// True if nodes on several machines may hold the flow. Servers that meet on a loopback address are on one
-/// machine, and so is everybody who reaches them.
+/// Whether the flow writes a file and could run on more than one machine. If the servers use a loopback address, all
+/// nodes must be on the same machine.
 fn may_part(spec: &Spec, nodes: &[NodeView]) -> bool {
     let is_loopback = |peer: &String| peer.parse().is_ok_and(|address: SocketAddr| address.ip().is_loopback());
     let may_hold = |node: &&NodeView| {

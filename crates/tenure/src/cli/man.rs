@@ -1,4 +1,4 @@
-//! `tenure man`: the manual, all commands on one page.
+//! `tenure man`: prints a single man page that covers all commands.
 
 use std::io::{self, Write};
 
@@ -9,8 +9,8 @@ use super::{Cli, failure::Failure};
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
-  tenure man | man -l -                                   read it
-  tenure man > ~/.local/share/man/man1/tenure.1           keep it for `man tenure`";
+  tenure man | man -l -                                   read the man page
+  tenure man > ~/.local/share/man/man1/tenure.1           install it for `man tenure`";
 
 pub(super) fn run() -> Result<(), Failure> {
     Ok(io::stdout().lock().write_all(page()?.as_bytes())?)
@@ -21,7 +21,7 @@ fn page() -> io::Result<String> {
     root.build();
     let (man, mut start) = (Man::new(root.clone()), Vec::new());
     man.render_title(&mut start)?;
-    // Lines are left as they are: spaces in examples have a meaning.
+    // Turn off justification and hyphenation, because the spacing in the examples matters.
     start.extend(b".ad l\n.nh\n");
     man.render_name_section(&mut start)?;
     man.render_synopsis_section(&mut start)?;
@@ -30,10 +30,10 @@ fn page() -> io::Result<String> {
     for command in root.get_subcommands() {
         page += &section(command)?;
     }
-    Ok(page + ".SH FURTHER\n" + &below_heading(|out| man.render_extra_section(out))?)
+    Ok(page + ".SH NOTES\n" + &below_heading(|out| man.render_extra_section(out))?)
 }
 
-/// One command, and those below it. Options that may stand anywhere are told once, for all.
+/// Renders one command and its subcommands. Global options are left out, because they are listed once at the top.
 fn section(command: &Command) -> io::Result<String> {
     let mut own = command.clone().mut_args(|arg| {
         let told = arg.is_global_set() || arg.get_id() == "help";
@@ -53,7 +53,7 @@ fn section(command: &Command) -> io::Result<String> {
     Ok(text)
 }
 
-/// The generator makes a section of everything; here it is a part of one.
+/// Renders a section without its heading, so that it can be used as part of a command's subsection.
 fn below_heading(render: impl FnOnce(&mut dyn Write) -> io::Result<()>) -> io::Result<String> {
     let mut text = Vec::new();
     render(&mut text)?;
@@ -80,6 +80,6 @@ mod tests {
         ] {
             assert!(page.contains(told), "{told}: {page}");
         }
-        assert_eq!(page.matches("\\fBTENURE_SERVER").count(), 1, "what all commands take is told once: {page}");
+        assert_eq!(page.matches("\\fBTENURE_SERVER").count(), 1, "global options are listed once: {page}");
     }
 }

@@ -1,4 +1,4 @@
-//! `tenure node`: nodes, and taking them out of service.
+//! `tenure node`: lists nodes, and takes them out of service.
 
 use std::time::{Duration, Instant};
 
@@ -15,43 +15,46 @@ use crate::api::views::{CordonView, DeadNodeView, NodePage, NodeView, PlanView};
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
-  tenure node ls
-  tenure node drain n2 --wait     hand over what it has, and wait until nothing is left there
-  tenure node uncordon n2         take flows again";
+  tenure node ls                  list the nodes
+  tenure node drain n2 --wait     move all flows off n2, and wait until that is done
+  tenure node uncordon n2         let n2 take flows again";
 
-/// After so long without a flow that left, it is said what stands in the way.
+/// If no flow leaves a draining node for this long, the command prints what is blocking the drain.
 const STALLED_AFTER: Duration = Duration::from_secs(5);
-/// How many flows are named then.
+/// Maximum number of flows to list when a drain is blocked.
 const NAMED: usize = 3;
-/// How often a draining node is looked at.
+/// Interval at which a draining node is polled.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
-/// What to do.
+/// The subcommands of `tenure node`.
 #[derive(Subcommand)]
 pub(super) enum Node {
-    /// List the nodes.
+    /// List the nodes with their state, number of flows and load.
+    ///
+    /// TYPE is the node's --role setting. ROLES shows whether the node is currently the coordinator or the store's
+    /// leader.
     Ls,
-    /// One node in full.
+    /// Show the details of one node.
     Show {
-        /// Its name.
+        /// The name of the node.
         name: String,
     },
-    /// Take no further flows, and hand over what it has.
+    /// Hand a node's flows over to other nodes, and assign no new flows to it.
     Drain {
-        /// Its name.
+        /// The name of the node.
         name: String,
-        /// Wait until it has nothing left.
+        /// Wait until all flows have left the node.
         #[arg(long)]
         wait: bool,
     },
-    /// Take no further flows; keep what it has.
+    /// Assign no new flows to a node. It keeps the flows that it already has.
     Cordon {
-        /// Its name.
+        /// The name of the node.
         name: String,
     },
-    /// Take flows again.
+    /// Let a cordoned or drained node take flows again.
     Uncordon {
-        /// Its name.
+        /// The name of the node.
         name: String,
     },
 }
@@ -76,7 +79,7 @@ async fn ls(client: &Client) -> Result<(), Failure> {
     if client.format != Format::Table {
         return show::list(client.format, &page, &page.nodes);
     }
-    let mut table = show::table(&["NAME", "STATE", "ROLE", "FLOWS", "RUNNING", "OFFICES", "API", "LABELS", "BUSY"]);
+    let mut table = show::table(&["NAME", "STATE", "TYPE", "FLOWS", "RUNNING", "ROLES", "API", "LABELS", "BUSY"]);
     for node in &page.nodes {
         table.add_row([
             Cell::new(&node.name),
@@ -98,7 +101,7 @@ async fn ls(client: &Client) -> Result<(), Failure> {
     show::print(&table)
 }
 
-/// Such as `for 3m`. Empty if the server does not know.
+/// Formats how long a node has been dead, such as `for 3m`. Returns an empty string if the server does not know.
 pub(super) fn dead_for(node: &DeadNodeView) -> String {
     node.for_ms.map(|ms| format!("for {}", show::span(Duration::from_millis(ms)))).unwrap_or_default()
 }
@@ -135,8 +138,8 @@ async fn show_one(client: &Client, name: &str) -> Result<(), Failure> {
         ("name", node.name.clone()),
         ("state", node.unfit.as_ref().map_or_else(|| node.state.clone(), |why| format!("{}, but {why}", node.state))),
         ("cordon", show::or_dash(node.cordon.clone())),
-        ("role", show::or_dash(node.role.clone())),
-        ("offices", offices(&node)),
+        ("type", show::or_dash(node.role.clone())),
+        ("roles", offices(&node)),
         ("flows", format!("{} ({} running)", node.flows, node.running)),
         ("busy", busy(&node)),
         ("capacity", node.capacity.map_or_else(|| "no limit".to_owned(), |c| c.to_string())),
@@ -154,20 +157,20 @@ async fn say(client: &Client, name: &str, word: &str) -> Result<(), Failure> {
         return show::json(client.format, &said);
     }
     show::line(match said.cordon.as_deref() {
-        Some("draining") => format!("{name} takes no further flows and hands over what it has"),
-        Some(_) => format!("{name} takes no further flows"),
-        None => format!("{name} takes flows again"),
+        Some("draining") => format!("{name} is draining: it hands its flows over and takes no new ones"),
+        Some(_) => format!("{name} is cordoned: it takes no new flows"),
+        None => format!("{name} is uncordoned: it takes flows again"),
     })
 }
 
-/// What the planner says about flows that fit nowhere else.
+/// Prints the planner's reasons for the flows that no other node can take.
 async fn why_not(client: &Client) -> Result<(), Failure> {
     let plan: PlanView = client.get(&["v1", "plan"], &[]).await?;
     for unplaced in plan.unplaced.iter().take(NAMED) {
         error(&format!("{}: {}", unplaced.flow, unplaced.reason.detail));
     }
     if plan.unplaced.len() > NAMED {
-        error(&format!("and {} more; `tenure plan` shows them all", plan.unplaced.len() - NAMED));
+        error(&format!("and {} more; run `tenure plan` to list them all", plan.unplaced.len() - NAMED));
     }
     Ok(())
 }
@@ -185,7 +188,7 @@ async fn drained(client: &Client, name: &str) -> Result<(), Failure> {
             (left, since) = (node.flows, Instant::now());
         } else if !told && since.elapsed() >= STALLED_AFTER {
             told = true;
-            bar.suspend(|| error(&format!("nothing has left {name} for {} s; still waiting", STALLED_AFTER.as_secs())));
+            bar.suspend(|| error(&format!("no flow has left {name} for {} s; still waiting", STALLED_AFTER.as_secs())));
             why_not(client).await?;
         }
         if node.flows == 0 {

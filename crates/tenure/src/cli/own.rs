@@ -1,4 +1,5 @@
-//! The node on this machine: commands read its settings as it does, so that in a container there is nothing to say.
+//! The settings of the node on this machine. Commands read them in the same way as the node does, so that they work
+//! inside its container without any options.
 
 use clap::{Args as _, FromArgMatches as _};
 
@@ -10,7 +11,7 @@ use crate::{
     },
 };
 
-/// What a command needs to know of it.
+/// The local node's API address and cluster secret.
 pub(super) struct Own {
     settings: OwnApi,
     /// The cluster's secret, if this machine has it.
@@ -18,10 +19,10 @@ pub(super) struct Own {
 }
 
 impl Own {
-    /// From variables and the file.
+    /// Reads the settings from the environment and the settings file.
     ///
     /// # Errors
-    /// What is wrong with them.
+    /// Returns a description of the invalid settings.
     pub(super) fn read() -> Result<Own, String> {
         let up = super::without_empty_variables(RawConfig::augment_args(clap::Command::new("up")));
         let given = up.try_get_matches_from(["up"]).and_then(|found| RawConfig::from_arg_matches(&found));
@@ -31,7 +32,7 @@ impl Own {
         Ok(Own { settings, secrets })
     }
 
-    /// Where its API is called from here.
+    /// Returns the URL at which the node's API is reachable from this machine.
     pub(super) fn url(&self) -> String {
         let mut api = self.settings.api;
         if api.ip().is_unspecified() {
@@ -41,7 +42,8 @@ impl Own {
         format!("{}://{api}", if protected { "https" } else { "http" })
     }
 
-    /// Tokens for one command: the node may not have heard of a new secret yet, nor agree on the day.
+    /// Creates short-lived API tokens for one command, one for each secret, because the node may not have loaded a new
+    /// secret yet. They are valid through tomorrow, in case the node's clock shows a different day.
     pub(super) fn token(&self) -> Option<String> {
         let access = Access { role: AccessRole::Admin, name: "command-line".to_owned(), until: day(1) };
         access.tokens(self.secrets.as_ref()?).ok()

@@ -1,4 +1,4 @@
-//! `tenure plan`: what the planner would do now.
+//! `tenure plan`: shows the moves that the planner would make now.
 
 mod compare;
 mod plot;
@@ -11,8 +11,9 @@ use crate::api::views::PlanView;
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
-  tenure plan --compare hashing --svg plot.svg        the cluster's flows, as hashing would place them
-  tenure plan --compare hashing -f feeds/ --nodes 10  the same without a cluster";
+  tenure plan                                         show pending moves and flows that cannot be placed
+  tenure plan --compare hashing --svg plot.svg        compare the placement with hashing, and draw a chart
+  tenure plan --compare hashing -f feeds/ --nodes 10  compare on 10 simulated nodes, without a cluster";
 
 pub(super) async fn run(client: &Client) -> Result<(), Failure> {
     let plan: PlanView = client.get(&["v1", "plan"], &[]).await?;
@@ -27,10 +28,10 @@ pub(super) async fn run(client: &Client) -> Result<(), Failure> {
     }
     if plan.held_back > 0 {
         let number = show::count(plan.held_back as usize, "move");
-        show::line(format!("waiting for room, until others have left: {number}"))?;
+        show::line(format!("waiting for other flows to leave and free capacity: {number}"))?;
     }
     if !plan.unplaced.is_empty() {
-        let mut table = show::table(&["NOT PLACED", "REASON", ""]);
+        let mut table = show::table(&["NOT PLACED", "REASON", "DETAIL"]);
         for u in &plan.unplaced {
             table.add_row([&u.flow, &u.reason.code, &u.reason.detail]);
         }
@@ -39,16 +40,16 @@ pub(super) async fn run(client: &Client) -> Result<(), Failure> {
     Ok(())
 }
 
-/// True if nothing is to be done, now or later.
+/// Whether the plan is empty: no flow has to move, and none is waiting to be placed.
 fn is_at_rest(plan: &PlanView) -> bool {
     plan.moves.is_empty() && plan.unplaced.is_empty()
 }
 
 fn moves(plan: &PlanView) -> Table {
-    let mut table = show::table(&["FLOW", "FROM", "TO", "WHY"]);
+    let mut table = show::table(&["FLOW", "FROM", "TO", "REASON"]);
     for m in &plan.moves {
         let to = m.to.as_deref().unwrap_or("-");
-        let to = if m.waits_for_room { format!("{to} (waits for room)") } else { to.to_owned() };
+        let to = if m.waits_for_room { format!("{to} (waiting for capacity)") } else { to.to_owned() };
         table.add_row([&m.flow, m.from.as_deref().unwrap_or("-"), &to, &m.why]);
     }
     table
@@ -83,6 +84,6 @@ mod tests {
         );
         let text = moves(&plan).trim_fmt();
         let rows: Vec<Vec<&str>> = text.lines().skip(1).map(|line| line.split_whitespace().collect()).collect();
-        assert_eq!(rows, [vec!["a", "n2", "n1", "asked"], vec!["b", "-", "n1", "(waits", "for", "room)", "new"]]);
+        assert_eq!(rows, [vec!["a", "n2", "n1", "asked"], vec!["b", "-", "n1", "(waiting", "for", "capacity)", "new"]]);
     }
 }

@@ -1,4 +1,5 @@
-//! What keeps flows from running, as `tenure flow ls` and `tenure top` tell it: a line a reason, with what helps.
+//! Summarises flows and their problems for `tenure flow ls` and `tenure top`. Problems are grouped by reason, each with
+//! its remedy.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -7,23 +8,24 @@ use tenure_core::flow::FlowCondition;
 use super::show;
 use crate::api::views::{FlowLine, ReasonView};
 
-/// The flows that have the same reason.
+/// A group of flows that have the same reason code.
 pub(super) struct Problem<'a> {
-    /// How they are doing; see [`tenure_core::flow::FlowCondition`].
+    /// The flows' condition; see [`tenure_core::flow::FlowCondition`].
     pub(super) condition: &'a str,
     reason: &'a ReasonView,
     flows: usize,
-    /// For how long the first of them has been down.
+    /// The longest current outage among these flows.
     down_for: Duration,
 }
 
-/// Where a flow's condition stands, worst first; behind all of them if its server is too old to say one.
+/// Returns the sort key of a flow's condition, worst first. Flows from a server that is too old to report a condition
+/// sort last.
 fn rank(flow: &FlowLine) -> usize {
     let known = FlowCondition::ALL.iter().position(|condition| condition.as_str() == flow.condition);
     known.unwrap_or(FlowCondition::ALL.len())
 }
 
-/// What is wrong, worst first: what waits for a person, then what most flows have.
+/// Groups flows by reason. The groups are sorted by condition, worst first, and then by number of flows.
 pub(super) fn problems<'a>(flows: impl IntoIterator<Item = &'a FlowLine>) -> Vec<Problem<'a>> {
     let mut found: BTreeMap<(usize, &str), Problem<'a>> = BTreeMap::new();
     for flow in flows {
@@ -41,14 +43,14 @@ pub(super) fn problems<'a>(flows: impl IntoIterator<Item = &'a FlowLine>) -> Vec
 }
 
 impl Problem<'_> {
-    /// How many flows have it, what it is, since when, and an example.
+    /// Returns one line with the number of flows, the reason's title, the duration and an example detail.
     pub(super) fn headline(&self) -> String {
         let title = self.reason.title.as_deref().unwrap_or(&self.reason.code);
         let since = if self.down_for.is_zero() { String::new() } else { format!(" for {}", show::span(self.down_for)) };
         format!("{:>6}  {title}{since}: {}", self.flows, self.reason.detail)
     }
 
-    /// What a person can do.
+    /// Returns the remedy, indented to go below the headline.
     pub(super) fn remedy(&self) -> String {
         format!("        {}", self.reason.remedy.as_deref().unwrap_or_default())
     }

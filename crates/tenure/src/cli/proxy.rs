@@ -1,4 +1,4 @@
-//! `tenure proxy`: a protected cluster, for browsers and for programs that know no token.
+//! `tenure proxy`: gives browsers and other programs without an API token access to a protected cluster.
 
 use std::{io, net::SocketAddr};
 
@@ -12,14 +12,14 @@ use crate::api;
 pub(super) const EXAMPLES: &str = "\
 Examples:
   export TENURE_SERVER=https://10.0.1.7:7070 TENURE_TOKEN=...
-  tenure proxy                       now http://127.0.0.1:7070 is that cluster, until Ctrl-C
+  tenure proxy                       forward http://127.0.0.1:7070 to that cluster until Ctrl-C
 
-Everybody on this machine may do there what the token allows.";
+Every user of this machine can connect to the proxy, and gets the API token's permissions.";
 
-/// Where it answers.
+/// The arguments of `tenure proxy`.
 #[derive(Args)]
 pub(super) struct Proxy {
-    /// Answer here.
+    /// The address to listen on. It must be a loopback address.
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:7070")]
     listen: SocketAddr,
 }
@@ -27,21 +27,21 @@ pub(super) struct Proxy {
 impl Proxy {
     pub(super) async fn run(&self, ask: &Ask) -> Result<(), Failure> {
         if !self.listen.ip().is_loopback() {
-            let why = "other machines can reach it, and would need no token; give a loopback address";
+            let why = "other machines could use the proxy without an API token; use a loopback address";
             return Err(Failure::Usage(format!("--listen {}: {why}", self.listen)));
         }
         let (server, client) = Client::ways(ask)?;
         let client = client.redirect(Policy::none()).build().map_err(|error| Failure::failed(error.to_string()))?;
         let busy = |error: io::Error| {
-            Failure::failed(format!("{} cannot be listened on: {error}; choose another with --listen", self.listen))
+            Failure::failed(format!("cannot listen on {}: {error}; choose another address with --listen", self.listen))
         };
         let port = TcpListener::bind(self.listen).await.map_err(busy)?;
         let here = port.local_addr()?;
         let there = server.socket_addrs(|| None).unwrap_or_default();
         if there.contains(&here) {
-            return Err(Failure::Usage(format!("{server} is this proxy itself; name a node with --server")));
+            return Err(Failure::Usage(format!("{server} is this proxy's own address; specify a node with --server")));
         }
-        show::line(format!("http://{here} is {server} now, until Ctrl-C"))?;
+        show::line(format!("forwarding http://{here} to {server}; press Ctrl-C to stop"))?;
         Ok(axum::serve(port, api::proxy::router(server, client)).await?)
     }
 }

@@ -1,4 +1,5 @@
-//! `tenure schema`: the JSON Schema of what people write, and the tables that they make.
+//! `tenure schema`: prints the JSON Schema of documents, the OpenAPI description, or the definition of the store's
+//! table.
 
 use clap::{Args, ValueEnum};
 
@@ -10,33 +11,38 @@ use crate::{
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
-  tenure schema flow > flow.schema.json
-  tenure schema store postgres | psql \"$DATABASE_URL\"     makes the table of a store, if its servers may not
-  # yaml-language-server: $schema=./flow.schema.json      as the first line of a YAML file, for editors";
+  Save the schema of flow documents:
+    tenure schema flow > flow.schema.json
 
-/// Which schema.
+  To have an editor use it, add this as the first line of a YAML file:
+    # yaml-language-server: $schema=./flow.schema.json
+
+  Create the store's table in advance, if the servers lack the privilege to create it:
+    tenure schema store postgres | psql \"$DATABASE_URL\"";
+
+/// The arguments of `tenure schema`.
 #[derive(Args)]
 pub(super) struct Schema {
-    /// Of what.
+    /// The schema to print.
     #[arg(default_value = "flow")]
     of: Of,
-    /// Which database, for `store`.
+    /// The kind of database, for `store`.
     #[arg(default_value = "postgres")]
     database: DatabaseKind,
-    /// The table's name, for `store`, if it is not the usual one.
+    /// The name of the store's table, for `store`, if it is not the default.
     #[arg(long, value_name = "NAME")]
     table: Option<String>,
 }
 
 #[derive(Clone, Copy, ValueEnum)]
 enum Of {
-    /// A flow document.
+    /// The JSON Schema of a flow document.
     Flow,
-    /// A catalog.
+    /// The JSON Schema of a catalog document.
     Catalog,
-    /// The HTTP API (an OpenAPI document).
+    /// The OpenAPI description of the HTTP API.
     Api,
-    /// The table of a store in a database: what makes it, and which rights the servers need.
+    /// The definition of the store's table in a database, and the privileges that servers need on it.
     Store,
 }
 

@@ -1,5 +1,5 @@
-//! What commands print: tables for people, JSON for programs. Colour only on a terminal; a reader
-//! that goes away (`| head`) is no error.
+//! Output helpers for commands: tables for people and JSON for programs. Colour is used only on a terminal. A closed
+//! pipe (`| head`) is not an error.
 
 use std::{
     io::{self, Write as _},
@@ -13,19 +13,19 @@ use tenure_core::text::{self, printable_json, printable_lines};
 use super::{failure::Failure, format::Format};
 use crate::api::views::StateView;
 
-/// Prints a line, or lines. Control characters are escaped.
+/// Prints one or more lines, with control characters escaped.
 pub(super) fn line(text: impl AsRef<str>) -> Result<(), Failure> {
     styled(&printable_lines(text.as_ref()))
 }
 
-/// Prints text with colours. The caller has made its other parts [`printable`].
+/// Prints text that contains colour codes. The caller must have made the rest of the text [`printable`].
 pub(super) fn styled(text: &str) -> Result<(), Failure> {
     let mut out = anstream::stdout().lock();
     writeln!(out, "{text}")?;
     Ok(out.flush()?)
 }
 
-/// Prints one JSON document, over several lines only as [`Format::Json`].
+/// Prints one JSON document: on a single line for [`Format::Ndjson`], and pretty-printed otherwise.
 pub(super) fn json<T: Serialize>(format: Format, value: &T) -> Result<(), Failure> {
     let text = match format {
         Format::Ndjson => serde_json::to_string(value),
@@ -34,7 +34,7 @@ pub(super) fn json<T: Serialize>(format: Format, value: &T) -> Result<(), Failur
     styled(&printable_json(&text.map_err(io::Error::from)?))
 }
 
-/// Prints a list: whole, or an item per line.
+/// Prints `items` one per line for NDJSON, and otherwise `document` as a single JSON value.
 pub(super) fn list<T: Serialize, L: Serialize>(format: Format, whole: &L, items: &[T]) -> Result<(), Failure> {
     if format != Format::Ndjson {
         return json(format, whole);
@@ -46,7 +46,7 @@ pub(super) fn list<T: Serialize, L: Serialize>(format: Format, whole: &L, items:
     Ok(out.flush()?)
 }
 
-/// An empty table with a header and nothing around it.
+/// Returns an empty, borderless table with the given header.
 pub(super) fn table(header: &[&str]) -> Table {
     let mut table = Table::new();
     table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Dynamic);
@@ -54,13 +54,14 @@ pub(super) fn table(header: &[&str]) -> Table {
     table
 }
 
-/// Prints a table without trailing blanks. Its cells are [`printable`], as is every text that the client has read.
+/// Prints a table without trailing spaces. Its cells must be [`printable`], which holds for all text that the client
+/// has parsed.
 pub(super) fn print(table: &Table) -> Result<(), Failure> {
     let text: Vec<String> = table.trim_fmt().lines().map(|l| l.strip_prefix(' ').unwrap_or(l).to_owned()).collect();
     styled(&text.join("\n"))
 }
 
-/// Prints names and values, aligned.
+/// Prints name and value pairs in two aligned columns.
 pub(super) fn facts(facts: &[(&str, String)]) -> Result<(), Failure> {
     let width = facts.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
     let indent = format!("\n{}", " ".repeat(width + 2));
@@ -69,7 +70,7 @@ pub(super) fn facts(facts: &[(&str, String)]) -> Result<(), Failure> {
     line(lines.join("\n"))
 }
 
-/// A state in its colour.
+/// Returns a table cell with the state in its colour.
 pub(super) fn state(state: StateView) -> Cell {
     let colour = match state {
         StateView::Running => Color::Green,
@@ -80,18 +81,18 @@ pub(super) fn state(state: StateView) -> Cell {
     Cell::new(state).fg(colour)
 }
 
-/// A value, or a dash for none.
+/// Formats a value, or returns a dash if there is none.
 pub(super) fn or_dash<T: ToString>(value: Option<T>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
 
-/// Labels as `k=v` in one line.
+/// Formats labels as `k=v` pairs on one line.
 pub(super) fn labels(labels: &std::collections::BTreeMap<String, String>) -> String {
     let all: Vec<String> = labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
     if all.is_empty() { "-".to_owned() } else { all.join(" ") }
 }
 
-/// A span as people say it: `350ms`, `12s`, `3m 05s`, `2h 10m`, `5d 3h`.
+/// Formats a duration for display: `350ms`, `12s`, `3m 05s`, `2h 10m`, `5d 3h`.
 pub(super) fn span(span: Duration) -> String {
     let s = span.as_secs();
     match s {
@@ -103,7 +104,7 @@ pub(super) fn span(span: Duration) -> String {
     }
 }
 
-/// A number of bytes as people say it.
+/// Formats a number of bytes with a decimal unit, such as `1.5 MB`.
 pub(super) fn bytes(number: f64) -> String {
     let mut number = number;
     for unit in ["B", "kB", "MB", "GB"] {
@@ -115,12 +116,12 @@ pub(super) fn bytes(number: f64) -> String {
     format!("{number:.1} TB")
 }
 
-/// `1 flow`, `2 flows`.
+/// Formats a number with its noun in the singular or plural: `1 flow`, `2 flows`.
 pub(super) fn count(number: usize, noun: &str) -> String {
     if number == 1 { format!("1 {noun}") } else { format!("{number} {noun}s") }
 }
 
-/// What users and upstreams wrote moves no cursor.
+/// Escapes control characters, so that text from users and upstreams cannot control the terminal.
 pub(super) fn printable(text: &str) -> String {
     text::printable(text).into_owned()
 }

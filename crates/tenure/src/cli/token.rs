@@ -1,4 +1,4 @@
-//! `tenure token`: with what people and programs call the API from other machines.
+//! `tenure token`: creates API tokens for calling the cluster from other machines.
 
 use clap::Args;
 use tenure_core::{director::Prefix, id::ServiceName};
@@ -11,31 +11,40 @@ use crate::identity::{
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
-  tenure token ci --read-only --days 30
-  tenure token files-eu --serves /data/eu                       for a service that advertises to directors
-  export TENURE_SERVER=https://10.0.1.7:7070 TENURE_TOKEN=...   all that `tenure` needs elsewhere
-  tenure token --ca > tenure.pem
-  curl --cacert tenure.pem -H \"Authorization: Bearer $TENURE_TOKEN\" https://10.0.1.7:7070/v1/flows
+  Create a read-only token that is valid for 30 days:
+    tenure token ci --read-only --days 30
 
-It is signed with the cluster's secret and stored nowhere, so run this where a node runs. To take tokens back,
-change the secret.";
+  Create a token for a service that advertises itself to directors:
+    tenure token files-eu --serves /data/eu
 
-/// What the token is for.
+  Use a token with `tenure` on another machine:
+    export TENURE_SERVER=https://10.0.1.7:7070 TENURE_TOKEN=...
+
+  Use a token with curl:
+    tenure token --ca > tenure.pem
+    curl --cacert tenure.pem -H \"Authorization: Bearer $TENURE_TOKEN\" https://10.0.1.7:7070/v1/flows
+
+Tokens are signed with the cluster's secret and are not stored anywhere, so run this command where the
+secret is available, such as on a node. To revoke all tokens, change the secret.";
+
+/// The arguments of `tenure token`.
 #[derive(Args)]
 pub(super) struct Token {
-    /// Who will use it; the log has the name beside each change.
+    /// The name of the person or program that will use the token. It is logged with every change made with the token.
+    /// Up to 63 letters, digits, - and _.
     #[arg(required_unless_present = "ca")]
     name: Option<String>,
-    /// It may look, and change nothing.
+    /// Allow the token to read, but not to change anything.
     #[arg(long)]
     read_only: bool,
-    /// It may advertise the service NAME to directors, with this path and those below it, and do nothing else.
+    /// Create a token that can only advertise the service NAME to directors, for this path and the paths below it. Can
+    /// be repeated.
     #[arg(long, value_name = "PATH", value_parser = Prefix::new, conflicts_with_all = ["read_only", "ca"])]
     serves: Vec<Prefix>,
-    /// For how many days it counts.
+    /// Number of days for which the token is valid, from 1 to 3650.
     #[arg(long, value_name = "N", default_value_t = 365, value_parser = clap::value_parser!(u64).range(1..=3650))]
     days: u64,
-    /// Print the cluster's certificate authority instead, for programs that want a file.
+    /// Print the cluster's CA certificate instead of a token, for clients such as curl that need it as a file.
     #[arg(long, conflicts_with_all = ["name", "read_only", "days"])]
     ca: bool,
 }
@@ -44,7 +53,8 @@ impl Token {
     pub(super) fn run(&self) -> Result<(), Failure> {
         let secrets = Own::read().map_err(Failure::Usage)?.secrets.ok_or_else(|| {
             Failure::Usage(
-                "no secret of a cluster is here: run this with the TENURE_SECRET that its nodes have".to_owned(),
+                "no cluster secret found; run this command with the same TENURE_SECRET as the cluster's nodes"
+                    .to_owned(),
             )
         })?;
         let broken = |error: authority::Broken| Failure::failed(error.to_string());
@@ -58,7 +68,7 @@ impl Token {
             );
         }
         if !is_name(name) {
-            let why = format!("{name:?} is no name for a token: give up to 63 letters, digits, - and _");
+            let why = format!("{name:?} is not a valid token name; use up to 63 letters, digits, - and _");
             return Err(Failure::Usage(why));
         }
         let role = if self.read_only { AccessRole::Read } else { AccessRole::Admin };

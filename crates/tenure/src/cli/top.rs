@@ -1,4 +1,4 @@
-//! `tenure top`: what the dashboard shows, for a terminal.
+//! `tenure top`: a terminal version of the dashboard.
 
 mod activity;
 mod painter;
@@ -20,35 +20,35 @@ use self::{activity::Activity, painter::Painter, screen::Screen};
 use super::{client::Client, events, failure::Failure, show};
 use crate::api::views::{ClusterView, FlowLine, FlowPage, NodePage};
 
-/// How large a terminal is that does not say so.
+/// The width and height to assume if the terminal does not report its size.
 const USUAL: (usize, usize) = (80, 24);
-/// Rates and ages change without being told as changes: all flows are read anew so often, or, over a slow line, after so
-/// many times what it took.
+/// Interval between full reloads of all flows, which are needed because incremental updates do not include rates and
+/// ages. On a slow connection, the interval grows to `FULL_RELOAD_FACTOR` times the duration of the last reload.
 const WHOLE_EVERY: Duration = Duration::from_secs(10);
 const WHOLE_FACTOR: u32 = 60;
-/// An answer that is this late makes the screen say that it is old.
+/// If a response takes longer than this, the screen is marked as stale.
 const LATE: Duration = Duration::from_secs(8);
 const PAGE: usize = 10_000;
 
-/// How it is shown.
+/// The arguments of `tenure top`.
 #[derive(Args)]
 pub(super) struct Top {
-    /// Seconds between two looks.
+    /// Refresh interval in seconds, from 1 to 3600.
     #[arg(long, value_name = "SECONDS", default_value_t = 2, value_parser = clap::value_parser!(u64).range(1..=3600))]
     every: u64,
 }
 
-/// What the API said last.
+/// The flows from the most recent API responses, updated incrementally.
 #[derive(Default)]
 struct LastResponses {
     flows: BTreeMap<String, FlowLine>,
     mark: Option<String>,
-    /// When all flows are to be read anew.
+    /// The time at which the next full reload is due.
     whole_at: Option<Instant>,
 }
 
 impl Top {
-    /// Refreshes the terminal until Ctrl-C. Where there is none, it shows everything once.
+    /// Refreshes the screen until Ctrl-C. If standard output is not a terminal, prints the overview once.
     pub(super) async fn run(&self, client: &Client) -> Result<(), Failure> {
         let activity = Mutex::new(Activity::default());
         if !io::stdout().is_terminal() {
@@ -57,7 +57,7 @@ impl Top {
         }
         let first: ClusterView = client.get(&["v1", "cluster"], &[]).await?;
         let after = Some(format!("{}:0", first.answered_by));
-        // The screen says by itself that the server does not answer.
+        // Connection errors are ignored here, because the refresh loop already shows them.
         let listen = events::follow(
             client,
             &[],
@@ -84,8 +84,8 @@ impl Top {
         let mut answered = Instant::now();
         loop {
             let size = terminal_size::terminal_size().map_or(USUAL, |(Width(w), Height(h))| (w.into(), h.into()));
-            // What was shown stays, with a word that it is old.
-            let old = move |why: &str| format!("OLD by {}: {why}", show::span(answered.elapsed()));
+            // Keep showing the last screen, with a header that marks it as stale.
+            let old = move |why: &str| format!("STALE for {}: {why}", show::span(answered.elapsed()));
             let mut looking = pin!(look(client, &mut seen, activity, size));
             let lines = loop {
                 match tokio::time::timeout(LATE, &mut looking).await {
@@ -95,8 +95,8 @@ impl Top {
                     }
                     Ok(Err(Failure::Unavailable(why))) => break painter.with_first_line(&old(&why)),
                     Ok(Err(other)) => return Err(other),
-                    // The server may be frozen, or the line slow: the answer is still waited for.
-                    Err(_) => draw(painter.with_first_line(&old("no answer yet")), &mut painter, size)?,
+                    // The server may be frozen or the connection slow, so keep waiting for the response.
+                    Err(_) => draw(painter.with_first_line(&old("no response yet")), &mut painter, size)?,
                 }
             };
             draw(lines, &mut painter, size)?;
@@ -105,7 +105,8 @@ impl Top {
     }
 }
 
-/// Without colours the cursor still has to move, so they are taken out of the lines and not out of the stream.
+/// Draws the lines. If colour is off, it is stripped from the lines rather than from the stream, because the escape
+/// codes that move the cursor must still get through.
 fn draw(mut lines: Vec<String>, painter: &mut Painter, size: (usize, usize)) -> io::Result<()> {
     let mut out = io::stdout();
     if AutoStream::choice(&out) == ColorChoice::Never {
@@ -129,7 +130,7 @@ async fn look(
 }
 
 impl LastResponses {
-    /// Reads what has changed, so that little goes over a slow line; now and then everything.
+    /// Fetches only the flows that changed, to save bandwidth, unless a full reload is due.
     async fn read(&mut self, client: &Client) -> Result<(), Failure> {
         let began = Instant::now();
         let is_due = self.whole_at.is_none_or(|at| began >= at);

@@ -1,4 +1,4 @@
-//! `tenure up` and `tenure director up`: a process that goes on.
+//! `tenure up` and `tenure director up`: the commands that run a long-lived process.
 
 use std::{io, process::ExitCode, sync::mpsc, thread, time::Duration};
 
@@ -16,18 +16,24 @@ use crate::{
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
-  tenure up                                    one node; data in ./tenure-data, API on 127.0.0.1:7070
-  tenure up --flows feeds.yaml                 and these flows
-  tenure up --name n2 --data d2 --api 127.0.0.1:7080 --peer 127.0.0.1:7081 --join 127.0.0.1:7071
-                                               a second one on the same machine
-  tenure up --role worker --join h1:7071 h2:7071 h3:7071
-                                               a node that runs flows and never votes
+  Start a single node, with its data in ./tenure-data and its API on 127.0.0.1:7070:
+    tenure up
 
-Every setting is also a variable (TENURE_DATA, TENURE_SESSION_TTL, ..) and a key in tenure.toml
-(data = \"d\", session-ttl = \"5s\", label = { zone = \"eu\" }); flags go first, then variables, then the
-file. Commands for exec sources, how many new connections hosts accept, and which variables and
-directories flows may use are set in the file only:
+  Start a node and apply the flows in a file:
+    tenure up --flows feeds.yaml
 
+  Start a second node on the same machine:
+    tenure up --name n2 --data d2 --api 127.0.0.1:7080 --peer 127.0.0.1:7081 --join 127.0.0.1:7071
+
+  Start a worker, which runs flows but does not count towards quorum:
+    tenure up --role worker --join h1:7071 h2:7071 h3:7071
+
+Settings can also be given as environment variables (TENURE_DATA, TENURE_SESSION_TTL, ...) or as keys in
+tenure.toml (data = \"d\", session-ttl = \"5s\", label = { zone = \"eu\" }). Flags take precedence over
+variables, and variables over the file.
+
+Some settings are available only in the file: the commands that exec sources may run, rate limits on new
+connections to upstream hosts, and the variables and directories that flows may read.
   [exec.ticker]
   command = [\"/usr/local/bin/ticker\", \"--json\"]
   [connection-limits]
@@ -36,13 +42,13 @@ directories flows may use are set in the file only:
   env = [\"PG_URL\", \"FEED_*\"]
   directories = [\"/run/secrets/feeds\"]
 
-A first SIGTERM or Ctrl-C hands the flows over and ends; a second one ends at once. A closed terminal
-counts as the first, unless the node was started with nohup.";
+On SIGTERM or Ctrl-C, the node hands its flows over and shuts down. A second signal makes it exit
+immediately. Closing the terminal counts as the first signal, unless the node was started with nohup.";
 
-/// How long what the log still has to say may take when the node has ended.
+/// Maximum time to wait for the remaining log lines to be written after the node has shut down.
 const LAST_LINES: Duration = Duration::from_secs(1);
 
-/// Starts the node; returns when it has ended.
+/// Runs a node, and returns after it has shut down.
 pub(super) fn run(raw: RawConfig, format: Format) -> Result<ExitCode, Failure> {
     let config = match raw.with_file().and_then(RawConfig::on_this_host) {
         Ok(config) => config,
@@ -57,7 +63,7 @@ pub(super) fn run(raw: RawConfig, format: Format) -> Result<ExitCode, Failure> {
     Ok(end(config.log_format, runtime::up::run(config, flows), format))
 }
 
-/// The same for a director.
+/// Runs a director, and returns after it has shut down.
 pub(super) fn director(raw: RawDirector, directors: Vec<String>, format: Format) -> Result<ExitCode, Failure> {
     let config = match raw.check(directors) {
         Ok(config) => config,
@@ -85,15 +91,16 @@ fn end(log: LogFormat, ended: Result<(), StartError>, format: Format) -> ExitCod
     }
 }
 
-/// A supervisor that restarts a node must not wait for the reader of its last log lines.
+/// Prints the failure with a timeout, so that a blocked reader of standard error cannot keep the process from exiting
+/// and being restarted by its supervisor.
 fn report(failure: Failure, format: Format) -> ExitCode {
     let (told, code) = mpsc::channel();
     thread::spawn(move || told.send(failure.report(format)));
     code.recv_timeout(LAST_LINES).unwrap_or(ExitCode::FAILURE)
 }
 
-/// Log lines go to standard error; standard output belongs to `stdout` sinks. Who does not read them must
-/// not hold up the session, nor a thread that panics.
+/// Sets up logging. Logs go to standard error, because standard output is reserved for `stdout` sinks. A blocked reader
+/// of the log must not delay lease renewals or a panicking thread.
 fn log(config: &Config) {
     stderr::take_panics();
     let filter = tracing_subscriber::EnvFilter::new(&config.log);

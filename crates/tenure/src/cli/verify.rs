@@ -1,5 +1,5 @@
-//! `tenure verify`: checks of the sinks themselves, by what is in them. Asks the databases, and the
-//! cluster only if it is told to.
+//! `tenure verify`: checks the contents of sinks. It queries the databases directly, and contacts the cluster only with
+//! `--cluster`.
 
 mod audit;
 mod told;
@@ -31,81 +31,87 @@ use crate::{
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
-  tenure verify -f feeds.yaml                  do rows and fences fit together?
+  tenure verify -f feeds.yaml                  check that the rows and the fence rows are consistent
   tenure verify -f feeds.yaml --sequence seq --per feed
-                                               and count each feed's rows: no hole, nothing twice
-  tenure verify -f feeds.yaml --cluster        do the fences fit to what the cluster says?
-  tenure verify -f feeds.yaml --watch 60s      does nothing fall while it runs?
-  tenure verify -f feeds.yaml --install-audit  the SQL of an audit trail; --apply runs it
-  tenure verify -f feeds.yaml --audit          every change since then, in the order of commits
+                                               also check each feed for gaps and duplicates
+  tenure verify -f feeds.yaml --cluster        also compare the fences with the cluster's assignments
+  tenure verify -f feeds.yaml --watch 60s      check for a minute that no fence or position moves backwards
+  tenure verify -f feeds.yaml --install-audit  print the SQL for an audit trail; add --apply to run it
+  tenure verify -f feeds.yaml --audit          check every change in the audit trail, in commit order
   tenure verify --sqlite feeds.db --table trades --sequence seq --per feed
-  tenure verify --url-env PG_URL               without documents: the fence rows alone
+                                               check a table without flow documents
+  tenure verify --url-env PG_URL               check only the fence rows of a database
 
-Checked in any case: fence rows are such as Tenure writes. With documents also: no flow has rows
-without a fence row, or a position without rows; and the rows end where the fence's position
-says, because one transaction writes both. For that a column must hold the position as a whole
-number; where rows and fence were not compared, a note says so.
-All of it is read in one snapshot that locks no row and holds no writer up. What no check can
-see: records before the first row, and whether the feed had any after the last.
+A fence row is Tenure's own record of a flow in the sink: it holds the fencing token and the position.
+The command always checks that fence rows are well-formed. With flow documents, it also checks that no
+flow has rows without a fence row or a position without rows, and that the last row matches the fence's
+position, because one transaction writes both. That comparison needs a column that holds the position as
+an integer; a note tells you if it was skipped.
 
-A violation cannot come about in a sink that only Tenure writes to; a note has honest reasons.
-Exit codes: 0 no violation; 1 a violation, or a sink that refuses; 2 usage; 3 no such file,
-table, column or secret; 5 a sink or the cluster cannot be reached.";
+All data is read in one snapshot, which locks no rows and does not block writers. No check can detect
+records that are missing before the first row or after the last one.
 
-/// Where to look, and for what.
+A violation cannot occur in a sink that only Tenure writes to. A note can have a harmless explanation.
+
+Exit codes: 0 no violations; 1 a violation, or a sink rejected a query; 2 invalid usage; 3 a file, table,
+column or secret was not found; 5 a sink or the cluster cannot be reached.";
+
+/// The arguments of `tenure verify`.
 #[derive(Args)]
 #[command(
     group(ArgGroup::new("where").required(true).args(["files", "sqlite", "url_env", "url_file"])),
     group(ArgGroup::new("mode").args(["watch", "audit", "install_audit", "remove_audit"]))
 )]
 pub(super) struct Verify {
-    /// The flow documents: files, directories, or - for standard input. They say where the sinks are.
-    #[arg(short = 'f', long = "file", num_args = 1.., value_name = "FILE|DIR|-", help_heading = "Which sinks")]
+    /// Check the sinks of these flow documents: files, directories, or - for standard input.
+    #[arg(short = 'f', long = "file", num_args = 1.., value_name = "FILE|DIR|-", help_heading = "Selecting sinks")]
     files: Vec<String>,
-    /// An SQLite file.
-    #[arg(long, value_name = "PATH", help_heading = "Which sinks")]
+    /// Check this SQLite file.
+    #[arg(long, value_name = "PATH", help_heading = "Selecting sinks")]
     sqlite: Option<String>,
-    /// A PostgreSQL or MongoDB database: the variable that holds its connection string.
-    #[arg(long, value_name = "VARIABLE", help_heading = "Which sinks")]
+    /// Check the PostgreSQL or MongoDB database whose connection string is in this environment variable.
+    #[arg(long, value_name = "VARIABLE", help_heading = "Selecting sinks")]
     url_env: Option<String>,
-    /// A PostgreSQL or MongoDB database: the file that holds its connection string.
-    #[arg(long, value_name = "PATH", help_heading = "Which sinks")]
+    /// Check the PostgreSQL or MongoDB database whose connection string is in this file.
+    #[arg(long, value_name = "PATH", help_heading = "Selecting sinks")]
     url_file: Option<String>,
-    /// Only this table; without documents, the table whose rows are looked at.
-    #[arg(long, value_name = "TABLE", help_heading = "Which rows")]
+    /// Check only this table. Without flow documents, this names the table whose rows are checked.
+    #[arg(long, value_name = "TABLE", help_heading = "Selecting rows")]
     table: Option<String>,
-    /// The column that numbers a feed's records one by one: a hole or a repetition is a
-    /// violation, unless the flow's document explains it.
-    #[arg(long, value_name = "COLUMN", conflicts_with = "mode", help_heading = "Which rows")]
+    /// The column that numbers each feed's records consecutively. A gap or a duplicate in it is a violation, unless the
+    /// flow document explains it.
+    #[arg(long, value_name = "COLUMN", conflicts_with = "mode", help_heading = "Selecting rows")]
     sequence: Option<String>,
-    /// The column that tells the flows of a table apart: it holds the flow's id, or one of its params.
-    #[arg(long, value_name = "COLUMN", conflicts_with = "mode", help_heading = "Which rows")]
+    /// The column that identifies each row's flow, if several flows share a table. It must contain the flow's ID or one
+    /// of its params.
+    #[arg(long, value_name = "COLUMN", conflicts_with = "mode", help_heading = "Selecting rows")]
     per: Option<String>,
-    /// Also ask the cluster (--server) who owns each flow, and compare.
-    #[arg(long, conflicts_with = "mode", help_heading = "What to check")]
+    /// Also compare each fence with the flow's current holder, as reported by the cluster (see --server).
+    #[arg(long, conflicts_with = "mode", help_heading = "Checks")]
     cluster: bool,
-    /// Look again and again for so long, such as 60s.
-    #[arg(long, value_name = "SPAN", help_heading = "What to check")]
+    /// Poll the sinks for this long, such as 60s, and check that fences and positions never move backwards.
+    #[arg(long, value_name = "SPAN", help_heading = "Checks")]
     watch: Option<Span>,
-    /// How often to look.
-    #[arg(long, value_name = "SPAN", default_value = "1s", requires = "watch", help_heading = "What to check")]
+    /// The interval between polls, for --watch.
+    #[arg(long, value_name = "SPAN", default_value = "1s", requires = "watch", help_heading = "Checks")]
     every: Span,
-    /// Check the audit trail, which --install-audit began.
-    #[arg(long, help_heading = "What to check")]
+    /// Check every change in the audit trail that --install-audit set up.
+    #[arg(long, help_heading = "Checks")]
     audit: bool,
-    /// Print the SQL that makes the sink keep an audit trail of its fence rows (or begins it anew).
-    #[arg(long, help_heading = "The audit trail")]
+    /// Print the SQL that makes the sink record all changes to its fence rows in an audit trail. An existing trail is
+    /// restarted from scratch.
+    #[arg(long, help_heading = "Audit trail")]
     install_audit: bool,
     /// Print the SQL that removes the audit trail.
-    #[arg(long, help_heading = "The audit trail")]
+    #[arg(long, help_heading = "Audit trail")]
     remove_audit: bool,
-    /// Run that SQL instead of printing it.
-    #[arg(long, help_heading = "The audit trail")]
+    /// Run the SQL of --install-audit or --remove-audit instead of printing it.
+    #[arg(long, help_heading = "Audit trail")]
     apply: bool,
-    /// How long one statement may take.
+    /// The timeout for each database statement.
     #[arg(long, value_name = "SPAN", default_value = "60s")]
     timeout: Span,
-    /// Show every flow, not only the first twenty.
+    /// List every flow, instead of only the first 20.
     #[arg(long)]
     all: bool,
 }
@@ -117,7 +123,7 @@ impl Verify {
             return audit::script(self, client.format, &targets).await;
         }
         if self.apply {
-            return Err(Failure::Usage("--apply goes with --install-audit or --remove-audit".to_owned()));
+            return Err(Failure::Usage("--apply requires --install-audit or --remove-audit".to_owned()));
         }
         match self.watch {
             Some(span) => watch::watch(self, client.format, &targets, span.0).await,
@@ -135,7 +141,9 @@ impl Verify {
         ];
         if let Some(database) = bare.into_iter().flatten().next() {
             if self.table.is_none() && (self.sequence.is_some() || self.per.is_some()) {
-                return Err(Failure::Usage("--sequence and --per need --table where no document names one".to_owned()));
+                return Err(Failure::Usage(
+                    "--sequence and --per require --table unless flow documents are given".to_owned(),
+                ));
             }
             return Ok(vec![CheckedSink::bare(database, &claims)]);
         }
@@ -148,8 +156,8 @@ impl Verify {
         }
         let targets = CheckedSink::of(all.found.iter().map(|found| &found.spec), &claims);
         if targets.is_empty() {
-            let what = self.table.as_ref().map_or("a sink that keeps anything".to_owned(), |t| format!("a table {t}"));
-            return Err(Failure::NotFound(format!("no flow in {} writes into {what}", self.files.join(", "))));
+            let what = self.table.as_ref().map_or("a database sink".to_owned(), |t| format!("a table named {t}"));
+            return Err(Failure::NotFound(format!("no flow in {} writes to {what}", self.files.join(", "))));
         }
         Ok(targets)
     }
@@ -160,7 +168,7 @@ impl Verify {
         Ok(sink)
     }
 
-    /// A sink that cannot be asked keeps no other from being checked.
+    /// Checks a snapshot of each sink. A sink that cannot be queried does not prevent the others from being checked.
     async fn moment(&self, client: &Client, targets: &[CheckedSink]) -> Result<(), Failure> {
         let (mut reports, mut failures) = (Vec::new(), Failures::new(client.format));
         for target in targets {
@@ -183,12 +191,13 @@ impl Verify {
     }
 }
 
-/// How often a server that may be behind is asked again, and how long after.
+/// Maximum number of times to query the cluster again if the server's view may be behind the sink.
 const ASKED_AGAIN: usize = 3;
 const BEHIND: Duration = Duration::from_secs(1);
 
-/// What ran before has claimed by then; who has claimed by then was given the flow before the
-/// cluster is asked once more. A server may hear of that a moment later than the sink.
+/// Compares a sink with the cluster's view from before and after the sink's snapshot. A flow that was running before
+/// must have claimed its fence by the snapshot, and any claim in the snapshot must be known to the cluster afterwards.
+/// A server may lag slightly behind the sink, so the second query is retried.
 async fn beside_cluster(client: &Client, sink: &OpenSink, target: &CheckedSink) -> Result<moment::Report, Failure> {
     let before = cluster(client).await?;
     let facts = sink.moment(target).await?;
@@ -225,23 +234,23 @@ impl From<Trouble> for Failure {
     }
 }
 
-/// How a check ends.
+/// Returns a failure with exit code 1 if any finding is a violation.
 fn verdict<'f>(findings: impl IntoIterator<Item = &'f Finding>) -> Result<(), Failure> {
     if findings.into_iter().any(Finding::is_violation) { Err(Failure::Said(1)) } else { Ok(()) }
 }
 
-/// `nothing wrong`, `1 violation`, `2 violations and 1 note`.
+/// Summarises findings, such as `no violations`, `1 violation` or `2 violations and 1 note`.
 fn in_short<'f>(findings: impl IntoIterator<Item = &'f Finding>) -> String {
     let (violations, notes): (Vec<&Finding>, Vec<&Finding>) = findings.into_iter().partition(|f| f.is_violation());
     match (violations.len(), notes.len()) {
-        (0, 0) => "nothing wrong".to_owned(),
-        (0, n) => format!("nothing wrong, {}", show::count(n, "note")),
+        (0, 0) => "no violations".to_owned(),
+        (0, n) => format!("no violations, {}", show::count(n, "note")),
         (n, 0) => show::count(n, "violation"),
         (n, m) => format!("{} and {}", show::count(n, "violation"), show::count(m, "note")),
     }
 }
 
-/// A sink by its reference: nothing is opened only to print a script.
+/// Describes a sink without connecting to it, so that printing a script needs no connection.
 fn about(database: &Database) -> String {
     let (kind, url) = match database {
         Database::Sqlite(path) => return format!("sqlite {path}"),
@@ -255,7 +264,7 @@ fn about(database: &Database) -> String {
     }
 }
 
-/// `1 batch`, `2 batches`.
+/// Formats a number of batches: `1 batch`, `2 batches`.
 fn batches_of(number: usize) -> String {
     if number == 1 { "1 batch".to_owned() } else { format!("{number} batches") }
 }

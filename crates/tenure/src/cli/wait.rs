@@ -11,21 +11,21 @@ use super::{client::Client, failure::Failure, format::Format, show};
 use crate::api::views::{ClusterView, FlowLine, NodePage, PlanView};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Progress is printed at most this often.
+/// Minimum interval between progress messages.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// One poll may take this long even if the timeout is shorter, so that `--timeout 0s` checks once.
 const MIN_POLL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What to wait for.
+/// The arguments of `tenure cluster wait`.
 #[derive(Args)]
 pub(super) struct Wait {
-    /// Also wait until at least so many nodes are live.
+    /// Also wait until at least this many nodes are live.
     #[arg(long, value_name = "N", default_value_t = 1)]
     nodes: usize,
-    /// Accept so many flows that do not run, for example because their upstreams are down.
+    /// Succeed even if up to this many flows are not running, for example because their upstreams are down.
     #[arg(long, value_name = "N", default_value_t = 0)]
     allow_down: usize,
-    /// Give up after this time, with exit code 1, or 5 if the cluster cannot be reached.
+    /// Give up after this time. The exit code is then 1, or 5 if the cluster cannot be reached.
     #[arg(long, value_name = "SPAN", default_value = "5m")]
     timeout: Span,
 }
@@ -42,11 +42,11 @@ impl Wait {
         let (deadline, mut printed_at) = (Instant::now() + self.timeout.0, None::<Instant>);
         loop {
             let polled = timeout_at(deadline.max(Instant::now() + MIN_POLL_TIMEOUT), self.poll(client)).await;
-            let polled = polled.unwrap_or_else(|_| Err(Failure::Unavailable("the node does not respond".to_owned())));
+            let polled = polled.unwrap_or_else(|_| Err(Failure::Unavailable("the node is not responding".to_owned())));
             let (why, failure): (String, fn(String) -> Failure) = match polled {
                 Ok(Ok(settled)) => return settled.print(client.format),
                 Ok(Err(why)) => (why, Failure::Failed),
-                // The node may be the one that is being restarted.
+                // Keep polling, because the node that we are connected to may be the one being restarted.
                 Err(Failure::Unavailable(why)) => (why, Failure::Unavailable),
                 Err(failure) => return Err(failure),
             };
@@ -55,16 +55,16 @@ impl Wait {
             }
             if client.format == Format::Table && printed_at.is_none_or(|at| at.elapsed() >= PROGRESS_INTERVAL) {
                 printed_at = Some(Instant::now());
-                show::line(format!("waiting: {}", why.lines().next().unwrap_or_default()))?;
+                show::line(format!("not ready yet: {}", why.lines().next().unwrap_or_default()))?;
             }
             sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// The inner error says what is still missing.
+    /// Checks the cluster once. The inner error describes what is not ready yet.
     async fn poll(&self, client: &Client) -> Result<Result<Settled, String>, Failure> {
         let cluster: ClusterView = client.get(&["v1", "cluster"], &[]).await?;
-        // A server of release 0.2.0 reports only the health.
+        // Servers of release 0.2.0 do not report `stable`, so fall back to their health.
         if !cluster.stable && cluster.health != "ok" {
             return Ok(Err(cluster.complaints.join("; ")));
         }

@@ -1,4 +1,4 @@
-//! Catalogs, as people read them.
+//! Human-readable output of the `tenure catalog` commands.
 
 use std::time::Duration;
 
@@ -10,14 +10,14 @@ use crate::{
     },
 };
 
-/// So many flows and bad rows are named; `--output json` has more.
+/// Maximum number of flows or bad rows to list. `--output json` shows more.
 const NAMED: usize = 20;
 
 pub(super) fn list(catalogs: &[CatalogLine]) -> Result<(), Failure> {
     if catalogs.is_empty() {
-        return show::line("no catalogs; `tenure catalog --help` says how to bring one");
+        return show::line("no catalogs; see `tenure catalog --help` for how to create one");
     }
-    let mut table = show::table(&["NAME", "SOURCE", "READ", "ROWS", "RUNNING", "BAD", "HELD"]);
+    let mut table = show::table(&["NAME", "SOURCE", "LAST READ", "ROWS", "RUNNING", "BAD ROWS", "HELD"]);
     for line in catalogs {
         let numbers = [line.rows, line.running, line.bad_rows].map(|number| number.to_string());
         let words = [line.name.clone(), line.source.clone(), read(line)];
@@ -34,23 +34,26 @@ pub(super) fn one(view: &CatalogView) -> Result<(), Failure> {
     let mut facts = vec![
         ("catalog", line.name.clone()),
         ("source", line.source.clone()),
-        ("read", read(line)),
+        ("last read", read(line)),
         ("rows", summary(line)),
         ("running", line.running.to_string()),
     ];
-    facts.extend(line.error.iter().map(|why| ("error", format!("{}\nthe flows go on as they are", printable(why)))));
+    facts.extend(
+        line.error.iter().map(|why| ("error", format!("{}\nexisting flows keep running unchanged", printable(why)))),
+    );
     facts.extend(view.notices.iter().map(|notice| ("notice", notice.clone())));
     facts.extend(bad(&view.bad, NAMED));
     facts.extend(view.removals.iter().map(|held| {
-        let what = format!("{} of {} flows have no row any more: {}", held.count, line.flows, some(&held.flows));
-        ("held", format!("{what}\nif that is right: {}", approve(held)))
+        let what =
+            format!("removal of {} of {} flows, whose rows are missing: {}", held.count, line.flows, some(&held.flows));
+        ("held", format!("{what}\nto approve: {}", approve(held)))
     }));
     facts.extend(view.failed_wave.iter().chain(&view.earlier_failed_waves).map(|held| {
         let is_only = view.earlier_failed_waves.is_empty();
         let changes = if is_only { count(line.held_changes, "change") } else { "changes".to_owned() };
         let fields = if held.fields.is_empty() { String::new() } else { format!(" to {}", some(&held.fields)) };
-        let what = format!("{changes}{}, because these flows of a wave do not run", printable(&fields));
-        let remedy = "`tenure flow why` says why; fix the template or the rows, or continue anyway";
+        let what = format!("{changes}{}, because these flows of the last wave are not running", printable(&fields));
+        let remedy = "run `tenure flow why ID` for the cause, and fix the template or the rows; or continue anyway";
         ("held", format!("{what}: {}\n{remedy}: {}", some(&held.flows), approve(held)))
     }));
     show::facts(&facts)
@@ -81,7 +84,7 @@ pub(super) fn summary(line: &CatalogLine) -> String {
 
 fn read(line: &CatalogLine) -> String {
     match line.read_age_ms {
-        _ if line.removing => "is being removed".to_owned(),
+        _ if line.removing => "being removed".to_owned(),
         Some(age) => format!("{} ago", show::span(Duration::from_millis(age))),
         None => "not yet".to_owned(),
     }
@@ -95,11 +98,12 @@ fn held(line: &CatalogLine) -> Option<String> {
 
 fn bad(rows: &[BadRowView], most: usize) -> Vec<(&'static str, String)> {
     let told = |BadRowView { flow, invalid_id, why }: &BadRowView| match flow {
-        Some(flow) => ("bad", format!("{flow}: {}", printable(why))),
-        None if *invalid_id => ("bad", printable(why)),
-        None => ("bad", format!("{}; removals need approval while a row has no id", printable(why))),
+        Some(flow) => ("bad row", format!("{flow}: {}", printable(why))),
+        None if *invalid_id => ("bad row", printable(why)),
+        None => ("bad row", format!("{}; removals need approval as long as a row has no ID", printable(why))),
     };
-    let more = (rows.len() > most).then(|| ("bad", ".. `tenure catalog check FILE` names them all".to_owned()));
+    let more =
+        (rows.len() > most).then(|| ("bad row", ".. run `tenure catalog check FILE` to list all bad rows".to_owned()));
     rows.iter().take(most).map(told).chain(more).collect()
 }
 

@@ -1,4 +1,4 @@
-//! `tenure plan --compare hashing`: the same flows, placed in four ways.
+//! `tenure plan --compare hashing`: compares Tenure's placement of the flows with three hashing methods.
 
 use std::{path::PathBuf, sync::Arc};
 
@@ -30,16 +30,16 @@ use crate::{
 
 #[derive(Args)]
 pub(in crate::cli) struct Compare {
-    /// Show what that would make of the same flows and nodes.
+    /// Compare Tenure's placement with how this method would place the same flows on the same nodes.
     #[arg(long, value_name = "METHOD")]
     compare: Option<CompareWith>,
-    /// Also draw it into this file, for a browser.
+    /// Also write the comparison to this file as an SVG chart.
     #[arg(long, value_name = "FILE", requires = "compare")]
     svg: Option<PathBuf>,
-    /// Take these flow documents, and ask no cluster: files, directories, or - for standard input.
+    /// Use these flow documents instead of a cluster's flows: files, directories, or - for standard input.
     #[arg(short, long = "file", value_name = "FILE", num_args = 1.., requires_all = ["compare", "nodes"])]
     files: Vec<String>,
-    /// On so many equal nodes.
+    /// Number of identical nodes to place the flows from --file on, from 1 to 1000.
     #[arg(long, value_name = "N", requires = "files", value_parser = value_parser!(u64).range(1..=1000))]
     nodes: Option<u64>,
 }
@@ -55,11 +55,11 @@ impl Compare {
         }
         asking(ask, async |client| {
             let plan: PlanView = client.get(&["v1", "plan"], &[("compare", "hashing".into())]).await?;
-            let instead = |why| Failure::failed(format!("{why}; `-f FILE --nodes N` needs no cluster"));
+            let instead = |why| Failure::failed(format!("{why}; use `-f FILE --nodes N` to compare without a cluster"));
             match plan.comparison {
-                None => Err(instead("the server's release compares nothing")),
+                None => Err(instead("the server's release does not support comparisons")),
                 Some(it) if it.flows == 0 || it.nodes.is_empty() => {
-                    Err(instead("the cluster has no flows, or no node that runs any"))
+                    Err(instead("the cluster has no flows, or no nodes that run flows"))
                 }
                 Some(comparison) => self.show(ask.output, &comparison),
             }
@@ -72,7 +72,7 @@ impl Compare {
             return Err(Failure::Documents(all.mistakes));
         }
         if !all.catalogs.is_empty() {
-            failure::note("catalogs are left out: only a cluster reads their rows");
+            failure::note("catalogs are ignored, because only a cluster can read their rows");
         }
         if all.found.is_empty() {
             return Err(Failure::no_document(&self.files));
@@ -81,7 +81,7 @@ impl Compare {
         let flows = flows.map(|it| (it.id.clone(), Stored::fresh(Arc::new(Flow::new(it)), Revision(1)))).collect();
         let mut input = PlacementInput::build(&ClusterState { flows, ..ClusterState::default() });
         if input.requires.iter().any(|require| !require.labels.is_empty()) {
-            failure::note("placement.require is left out: only a cluster's nodes have labels");
+            failure::note("placement.require is ignored, because the simulated nodes have no labels");
         }
         input.requires.fill(Require::default());
         input.nodes.extend((1..=nodes).map(equal_node));
@@ -98,12 +98,14 @@ impl Compare {
         }
         show::line(title(comparison))?;
         show::print(&table(comparison))?;
-        show::line("(in brackets: the flows of the node that goes, an even share for one that comes)")
+        show::line(
+            "(in brackets: the number of flows on the node that leaves, or an even share for the node that joins)",
+        )
     }
 }
 
 fn equal_node(number: u64) -> NodeSlot {
-    let name = format!("n{number:04}").parse().expect("a letter and digits are a name");
+    let name = format!("n{number:04}").parse().expect("a letter followed by digits is a valid node name");
     NodeSlot {
         name,
         session: SessionId(number),
@@ -130,11 +132,11 @@ pub(super) fn ignores(method: &MethodView) -> Vec<String> {
 fn table(comparison: &ComparisonView) -> Table {
     let measures = 1 + usize::from(comparison.is_measured());
     let mut table = show::table(
-        &[&["METHOD", "MOST WEIGHT", "MOST DATA"][..=measures], &["A NODE GOES", "A NODE COMES", "IGNORES"]].concat(),
+        &[&["METHOD", "MAX WEIGHT", "MAX DATA"][..=measures], &["A NODE LEAVES", "A NODE JOINS", "IGNORES"]].concat(),
     );
     for method in &comparison.methods {
         let most = [&method.weights, &method.bytes_per_second].map(|loads| format!("{:.2} x mean", unevenness(loads)));
-        let moves = [method.node_goes, method.node_comes].map(|it| format!("{} move ({})", it.moved, it.needed));
+        let moves = [method.node_goes, method.node_comes].map(|it| format!("{} moved ({})", it.moved, it.needed));
         let ignored = show::or_dash(Some(ignores(method).join(", ")).filter(|it| !it.is_empty()));
         table.add_row([&method.name].into_iter().chain(&most[..measures]).chain(&moves).chain([&ignored]));
     }
@@ -167,7 +169,7 @@ mod tests {
         assert_eq!(consistent.node_goes.moved as u64, consistent.weights[9]);
         assert_eq!((bounded.weights.iter().max(), bounded.weights.iter().sum()), (Some(&25), 220u64));
         assert!(consistent.weights.iter().max() > Some(&25) && modulo.node_comes.moved > 180);
-        assert!(!table(&comparison).to_string().contains("MOST DATA"));
+        assert!(!table(&comparison).to_string().contains("MAX DATA"));
     }
 
     #[test]

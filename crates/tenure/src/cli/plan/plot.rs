@@ -1,4 +1,4 @@
-//! A comparison as SVG: a row for each method, a bar for each node, one scale for each measure.
+//! Renders a placement comparison as SVG, with a row per method, a bar per node, and a common scale for each measure.
 
 use std::fmt::{self, Display, Formatter};
 
@@ -7,15 +7,15 @@ use tenure_core::placement::hashing::unevenness;
 use super::compare::{ignores, title};
 use crate::api::views::{ComparisonView, MethodView};
 
-/// Where the first panel begins.
+/// The x coordinate of the first panel, in pixels.
 const LEFT: f64 = 290.0;
 const TOP: f64 = 86.0;
-/// A panel's size, and from one to the next.
+/// The size of a panel in pixels. `COLUMN` and `ROW` add the spacing between panels.
 const WIDTH: f64 = 330.0;
 const HEIGHT: f64 = 84.0;
 const COLUMN: f64 = WIDTH + 70.0;
 const ROW: f64 = HEIGHT + 28.0;
-/// A bar above so many times the mean stands out.
+/// A bar is highlighted if it exceeds the mean by more than this factor.
 const HIGH: f64 = 1.25;
 
 const STYLE: &str = "svg { background: #fff; color: #24292f; fill: currentColor; font: 12px system-ui, sans-serif } \
@@ -38,15 +38,14 @@ impl Display for Plot<'_> {
             f,
             (16.0, 44.0),
             "",
-            &format!(
-                "A bar is a node, orange above {HIGH} × the mean (dashed). The figure is the fullest by the mean."
-            ),
+            &format!("Each bar is a node; orange is above {HIGH} × the mean (dashed). The number is maximum ÷ mean."),
         )?;
         for (row, method) in self.0.methods.iter().enumerate() {
             let top = TOP + ROW * row as f64 + 14.0;
             text(f, (16.0, top), "head", &method.name)?;
-            let moves = [("goes", method.node_goes), ("comes", method.node_comes)];
-            let moves = moves.map(|(verb, it)| format!("a node {verb}: {} move, its share is {}", it.moved, it.needed));
+            let moves = [("leaves", method.node_goes), ("joins", method.node_comes)];
+            let moves =
+                moves.map(|(verb, it)| format!("a node {verb}: {} moved, its share is {}", it.moved, it.needed));
             for (line, words) in
                 (1..).zip(moves.into_iter().chain(ignores(method).iter().map(|it| format!("ignores {it}"))))
             {
@@ -55,7 +54,7 @@ impl Display for Plot<'_> {
         }
         self.column(f, LEFT, "weight", |method| &method.weights)?;
         if self.0.is_measured() {
-            self.column(f, LEFT + COLUMN, "bytes a second", |method| &method.bytes_per_second)?;
+            self.column(f, LEFT + COLUMN, "bytes per second", |method| &method.bytes_per_second)?;
         }
         writeln!(f, "</svg>")
     }

@@ -1,27 +1,28 @@
-//! What happened, in a few lines: a hundred flows that moved for one reason are one line.
+//! The list of recent activity in `tenure top`. Similar events are merged, so a hundred flows that moved for the same
+//! reason take one line.
 
 use std::collections::{BTreeSet, VecDeque};
 
 use crate::{api::views::EventView, cli::show};
 
-/// Events of one kind and cause are one line while no more than this lies between them, in milliseconds.
+/// Events of the same kind and cause are merged into one line if they are less than this many milliseconds apart.
 const TOGETHER: u64 = 60_000;
 const KEPT: usize = 60;
 
-/// The latest lines, newest first.
+/// The most recent lines of activity, newest first.
 #[derive(Default)]
 pub(super) struct Activity(VecDeque<Line>);
 
 struct Line {
     verb: String,
     cause: String,
-    /// The flows, or the node.
+    /// The IDs of the affected flows, or the name of the affected node.
     about: BTreeSet<String>,
     at: u64,
 }
 
 impl Activity {
-    /// Adds an event to the line that tells of the same.
+    /// Adds an event, merging it into a recent line of the same kind and cause if there is one.
     pub(super) fn hear(&mut self, event: &EventView) {
         let Some((verb, cause)) = told(event) else { return };
         let is_same = |line: &Line| {
@@ -34,7 +35,7 @@ impl Activity {
         self.0.truncate(KEPT);
     }
 
-    /// The latest ones, as seen at that time.
+    /// Formats the lines, with their ages relative to `now` (in Unix milliseconds).
     pub(super) fn lines(&self, now: u64) -> impl Iterator<Item = String> {
         self.0.iter().map(move |Line { verb, cause, about, at }| {
             let ago = show::span(std::time::Duration::from_secs(now.saturating_sub(*at) / 1000));
@@ -48,7 +49,7 @@ impl Activity {
     }
 }
 
-/// What became of a flow or a node, and why. None if it is nothing to tell.
+/// Returns what happened to a flow or node and why, or `None` if the event is not worth showing.
 fn told(event: &EventView) -> Option<(String, String)> {
     let verb = event.kind.split_once('.')?.1;
     match event.kind.as_str() {
@@ -68,7 +69,7 @@ fn told(event: &EventView) -> Option<(String, String)> {
         "flow.created" | "flow.removed" | "flow.updated" | "flow.restarted" | "flow.suspended" | "flow.terminated" => {
             Some((verb.to_owned(), String::new()))
         }
-        "coordinator.elected" => Some(("coordinates".to_owned(), String::new())),
+        "coordinator.elected" => Some(("became the coordinator".to_owned(), String::new())),
         "coordinator.vacant" => Some(("no coordinator".to_owned(), String::new())),
         kind if kind.starts_with("node.") => Some((verb.to_owned(), event.detail.clone())),
         _ => None,

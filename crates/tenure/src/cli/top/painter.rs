@@ -1,10 +1,10 @@
-//! Sends a terminal only the lines that are different, so that a slow line is enough.
+//! Redraws only the lines that changed, so that `tenure top` works over a slow connection.
 
-/// Takes the whole terminal, and gives it back as it was.
+/// Switches to the terminal's alternate screen and hides the cursor. `LEAVE` restores both.
 pub(super) const ENTER: &str = "\x1b[?1049h\x1b[?25l\x1b[2J";
 pub(super) const LEAVE: &str = "\x1b[?25h\x1b[?1049l";
 
-/// What is on the terminal.
+/// The current contents and size of the terminal.
 #[derive(Default)]
 pub(super) struct Painter {
     lines: Vec<String>,
@@ -12,7 +12,7 @@ pub(super) struct Painter {
 }
 
 impl Painter {
-    /// What makes the terminal show these lines.
+    /// Returns the text and escape codes that update the terminal to show `lines`.
     pub(super) fn paint(&mut self, lines: Vec<String>, size: (usize, usize)) -> String {
         let mut sent = String::new();
         if size != self.size {
@@ -29,7 +29,7 @@ impl Painter {
         sent
     }
 
-    /// What is there, under another first line.
+    /// Returns the current screen with its first line replaced by `line`.
     pub(super) fn with_first_line(&self, line: &str) -> Vec<String> {
         let first = line.lines().next().unwrap_or_default().chars().take(self.size.0.max(20)).collect();
         [first].into_iter().chain(self.lines.iter().skip(1).cloned()).collect()

@@ -1,4 +1,4 @@
-//! What stands on the terminal, line by line.
+//! Lays out the screen of `tenure top`.
 
 use std::{
     collections::BTreeMap,
@@ -16,7 +16,7 @@ use crate::{
     },
 };
 
-/// Everything that is shown.
+/// The data that one screen shows.
 pub(super) struct Screen<'a> {
     pub(super) flows: &'a BTreeMap<String, FlowLine>,
     pub(super) nodes: &'a NodePage,
@@ -24,7 +24,7 @@ pub(super) struct Screen<'a> {
     pub(super) activity: &'a Activity,
 }
 
-/// What a line is about, which gives it its colour.
+/// The severity of a line, which determines its colour.
 #[derive(Clone, Copy, PartialEq)]
 enum Tone {
     Plain,
@@ -37,11 +37,12 @@ enum Tone {
 type Line = (Tone, String);
 
 impl Screen<'_> {
-    /// As many lines as there is room for, each as wide as there is.
+    /// Renders the screen as at most `height` lines of at most `width` characters.
     pub(super) fn lines(&self, width: usize, height: usize) -> Vec<String> {
         let mut lines = wrapped(self.head(), width);
         let room = height.saturating_sub(lines.len());
-        // Nodes keep a third, problems take what they need of the rest, and what both leave is for what happened.
+        // Reserve up to a third of the space for nodes. Problems take as much of the rest as they need, and recent
+        // activity gets whatever is left.
         let nodes = self.nodes();
         lines.extend(within(wrapped(self.problems(), width), room - nodes.len().min(room / 3)));
         lines.extend(within(nodes, (height.saturating_sub(lines.len()) / 3 * 2).max(room / 3)));
@@ -58,13 +59,14 @@ impl Screen<'_> {
         let down = flows.clone().filter(|flow| matches!(flow.condition.as_str(), "needs_you" | "retrying")).count();
         let tone = if down == 0 { Tone::Good } else { Tone::Bad };
         let said = if self.flows.is_empty() {
-            "no flows; `tenure apply -f FILE` brings some".to_owned()
+            "no flows; create some with `tenure apply -f FILE`".to_owned()
         } else {
             format!("{}: {}", show::count(self.flows.len(), "flow"), tally(flows.clone()))
         };
         let records: f64 = flows.clone().filter_map(|flow| flow.records_per_second).sum();
         let bytes: f64 = flows.filter_map(|flow| flow.bytes_per_second).sum();
-        let facts = format!("{records:.0} records/s, {}/s; {} answers", show::bytes(bytes), self.cluster.answered_by);
+        let facts =
+            format!("{records:.0} records/s, {}/s; reported by {}", show::bytes(bytes), self.cluster.answered_by);
         let complaints = self.cluster.complaints.iter().map(|complaint| (Tone::Bad, complaint.clone()));
         [(tone, said), (Tone::Dim, facts)].into_iter().chain(complaints).collect()
     }
@@ -107,13 +109,13 @@ impl Screen<'_> {
         let dead = dead.map(|dead| (Tone::Bad, format!("{:<wide$}  gone", dead.name)));
         let head = [(Tone::Plain, String::new()), (Tone::Dim, header)];
         let mut living: Vec<Line> = self.nodes.nodes.iter().map(line).collect();
-        // What is cut off at the end is well.
+        // List healthy nodes last, so that they are the ones cut off if space runs out.
         living.sort_by_key(|(tone, _)| *tone == Tone::Plain);
         head.into_iter().chain(dead).chain(living).collect()
     }
 }
 
-/// Half a remedy is none, so long lines go on below, indented.
+/// Wraps long lines onto indented continuation lines, because a truncated remedy is useless.
 fn wrapped(lines: Vec<Line>, width: usize) -> Vec<Line> {
     let mut all = Vec::new();
     for (tone, text) in lines {
@@ -129,7 +131,7 @@ fn wrapped(lines: Vec<Line>, width: usize) -> Vec<Line> {
     all
 }
 
-/// No more lines than that; the last one says how many are left out.
+/// Truncates `lines` to `limit` lines, of which the last says how many were left out.
 fn within(mut lines: Vec<Line>, most: usize) -> Vec<Line> {
     if lines.len() > most.max(2) {
         let left = lines.len() - most.max(2) + 1;

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::verify::{databases, finding::Finding, target::CheckedSink, trail::TrailSummary};
 
-/// A sink's trail.
+/// The result of checking one sink's audit trail.
 #[derive(Serialize)]
 struct Judged {
     sink: String,
@@ -50,7 +50,7 @@ fn tell(judged: &Judged) -> Result<(), Failure> {
     show::line(sink)?;
     told::findings(findings)?;
     show::line(format!(
-        "{} ({}, {}) of {}, in the order of commits: {}",
+        "{} ({}, {}) of {}, in commit order: {}",
         show::count(*changes, "change"),
         show::count(*claims, "claim"),
         batches_of(*batches),
@@ -59,7 +59,7 @@ fn tell(judged: &Judged) -> Result<(), Failure> {
     ))
 }
 
-/// Prints or runs the scripts that begin or remove trails.
+/// Prints or runs the SQL scripts that install or remove audit trails.
 pub(super) async fn script(how: &Verify, format: Format, targets: &[CheckedSink]) -> Result<(), Failure> {
     let of = |database: &Database| {
         if how.install_audit { databases::install(database) } else { databases::remove(database) }

@@ -1,4 +1,4 @@
-//! How reports are shown.
+//! Prints the reports of `tenure verify`.
 
 use std::collections::BTreeSet;
 
@@ -16,14 +16,14 @@ use crate::verify::{
     rows::span,
 };
 
-/// So many flows are shown of each sink; the ones with a finding first.
+/// Maximum number of flows to list per sink without `--all`. Flows with findings come first.
 const SHOWN: usize = 20;
-/// So many findings are shown of each sink.
+/// Maximum number of findings to list per sink.
 const FOUND: usize = 50;
-/// A position longer than this is cut.
+/// Positions are truncated to this many characters.
 const POSITION: usize = 24;
 
-/// A sink and what was found there.
+/// The report for one sink, with the sink's name.
 #[derive(Serialize)]
 pub(super) struct Told {
     pub(super) sink: String,
@@ -45,7 +45,7 @@ pub(super) fn reports(format: Format, reports: &[Told], all: bool) -> Result<(),
     verdict(findings())
 }
 
-/// A finding with its sink.
+/// A finding with the name of its sink, for NDJSON output.
 #[derive(Serialize)]
 struct OfSink<'t> {
     sink: &'t str,
@@ -74,7 +74,7 @@ fn report(told: &Told, all: bool) -> Result<(), Failure> {
     show::line(format!("{}{rows}: {}", show::count(fences, "fence row"), in_short(findings)))
 }
 
-/// One line per finding.
+/// Prints one line per finding.
 pub(super) fn findings(findings: &[Finding]) -> Result<(), Failure> {
     for finding in findings.iter().take(FOUND) {
         let text = match finding.is_violation() {
@@ -84,7 +84,7 @@ pub(super) fn findings(findings: &[Finding]) -> Result<(), Failure> {
         show::styled(&text)?;
     }
     if findings.len() > FOUND {
-        show::line(format!("and {} more; --output json has all", findings.len() - FOUND))?;
+        show::line(format!("and {} more; use --output json to see all findings", findings.len() - FOUND))?;
     }
     Ok(())
 }
@@ -101,12 +101,12 @@ fn lines(flows: &[Line], findings: &[Finding], all: bool) -> Result<(), Failure>
     }
     show::print(&table)?;
     if flows.len() > shown {
-        show::line(format!("and {} more; --all shows them", flows.len() - shown))?;
+        show::line(format!("and {} more; use --all to list every flow", flows.len() - shown))?;
     }
     Ok(())
 }
 
-/// Columns that would say nothing are left out.
+/// The optional columns of the table. A column is left out if it would carry no information.
 struct Columns {
     table: bool,
     rows: bool,
@@ -126,8 +126,8 @@ impl Columns {
     }
 
     fn header(&self) -> Vec<&'static str> {
-        let mut header = vec!["FLOW", "TOKEN", "BATCH", "POSITION", "MOVED"];
-        let more = [(self.table, "TABLE"), (self.rows, "ROWS"), (self.numbers, "NUMBERS"), (self.aside, "KEPT ASIDE")];
+        let mut header = vec!["FLOW", "TOKEN", "BATCH", "POSITION", "LAST CHANGE"];
+        let more = [(self.table, "TABLE"), (self.rows, "ROWS"), (self.numbers, "SEQUENCE"), (self.aside, "REJECTED")];
         header.extend(more.into_iter().filter(|(is, _)| *is).map(|(_, name)| name));
         header
     }
@@ -139,7 +139,7 @@ impl Columns {
         };
         let numbers = line.first.zip(line.last).map(|(first, last)| span(first, last));
         let mut row = vec![
-            line.flow.clone().unwrap_or_else(|| "(together)".to_owned()),
+            line.flow.clone().unwrap_or_else(|| "(combined)".to_owned()),
             show::or_dash(line.token),
             show::or_dash(line.seq),
             show::or_dash(line.position.as_deref().map(cut)),

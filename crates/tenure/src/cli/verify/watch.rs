@@ -1,4 +1,4 @@
-//! `tenure verify --watch`: looks at the fence rows again and again.
+//! `tenure verify --watch`: polls the fence rows, and compares each sample with the previous one.
 
 use std::{
     io::{self, Write as _},
@@ -25,16 +25,16 @@ use crate::verify::{
     watch::{Progress, compare},
 };
 
-/// One sink, and what it held when it was last seen.
+/// A sink that is being watched, with its fence rows from the last successful poll.
 struct Watched<'t> {
     target: &'t CheckedSink,
     sink: Option<OpenSink>,
     last: Option<Fences>,
-    /// Why it did not answer, until two looks are compared again.
+    /// The error from the last failed poll. It is cleared once two samples have been compared again.
     missed: Option<String>,
 }
 
-/// What one look at all sinks told.
+/// The result of polling all sinks once.
 #[derive(Serialize)]
 struct Sample {
     after_seconds: f64,
@@ -45,7 +45,7 @@ struct Sample {
     findings: Vec<Finding>,
 }
 
-/// All looks together.
+/// The totals over all polls.
 #[derive(Default)]
 struct Sum {
     looks: usize,
@@ -63,7 +63,7 @@ pub(super) async fn watch(
 ) -> Result<(), Failure> {
     let mut all = Vec::new();
     for target in targets {
-        // What is not there at the start is a mistake, and no outage.
+        // A sink that cannot be opened at the start is a configuration error rather than an outage, so fail.
         all.push(Watched { target, sink: Some(how.open(target).await?), last: None, missed: None });
     }
     let (start, mut ticks, mut sum) =
@@ -81,7 +81,7 @@ pub(super) async fn watch(
         tell(format, &look, sum.looks, after - before)?;
         before = after;
         sum.add(look);
-        // One look alone compares nothing.
+        // At least two samples are needed for a comparison.
         if after >= long && sum.looks > 1 {
             break;
         }
@@ -92,7 +92,7 @@ pub(super) async fn watch(
         if let Some(why) = missed {
             failures.note(
                 &about(&target.database),
-                Failure::Unavailable(format!("{why}; it was not watched to the end")),
+                Failure::Unavailable(format!("{why}; the sink could not be watched until the end")),
             )?;
         }
     }
@@ -121,7 +121,8 @@ async fn look(how: &Verify, all: &mut [Watched<'_>], start: Instant) -> Sample {
 }
 
 impl Watched<'_> {
-    /// An outage is no finding: what was seen last is kept, and the next look goes on from there.
+    /// Polls the sink and compares it with the previous sample. An outage is not a finding: the previous sample is
+    /// kept, and the next poll is compared with it.
     async fn look(&mut self, how: &Verify) -> Result<(Progress, Vec<Finding>), String> {
         let sink = match self.sink.take() {
             Some(sink) => sink,
@@ -154,13 +155,13 @@ fn tell(format: Format, look: &Sample, number: usize, span: Duration) -> Result<
         show::line(format!("{after:>6} {flows:>7} {rate:>10} {claims:>7} {new:>5}"))
     };
     if number == 0 {
-        row(["AFTER", "FLOWS", "BATCHES/S", "CLAIMS", "NEW"].map(str::to_owned))?;
+        row(["TIME", "FLOWS", "BATCHES/S", "CLAIMS", "NEW"].map(str::to_owned))?;
     }
     let Progress { batches, claims, new, .. } = look.progress;
     let rate =
         if number == 0 { "-".to_owned() } else { format!("{:.0}", batches as f64 / span.as_secs_f64().max(0.001)) };
     row([format!("{:.0}s", look.after_seconds), look.flows.to_string(), rate, claims.to_string(), new.to_string()])?;
-    look.unreachable.iter().for_each(|why| error(&format!("{why}; looking again")));
+    look.unreachable.iter().for_each(|why| error(&format!("{why}; retrying")));
     told::findings(&look.findings)?;
     Ok(io::stdout().flush()?)
 }
@@ -188,7 +189,7 @@ impl Sum {
                 let failed = if self.failed > 0 { format!(" ({} failed)", self.failed) } else { String::new() };
                 show::line(format!(
                     "{} in {}{failed}, {}, {}, {}: {}",
-                    show::count(self.looks, "look"),
+                    show::count(self.looks, "poll"),
                     show::span(span),
                     show::count(self.flows, "flow"),
                     batches_of(batches as usize),
