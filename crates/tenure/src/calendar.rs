@@ -1,10 +1,11 @@
-//! The time of day, for people. Nothing is decided by it: the clocks of machines differ, and somebody sets them.
+//! Converts monotonic time to wall-clock time, for display only. No decision depends on it, because wall clocks differ
+//! between machines and can be changed.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use tenure_core::moment::Moment;
 
-/// What time it was at each moment.
+/// Maps a monotonic `Moment` to wall-clock time.
 #[derive(Clone, Copy, Debug)]
 pub struct Calendar {
     now: Moment,
@@ -12,13 +13,13 @@ pub struct Calendar {
 }
 
 impl Calendar {
-    /// The calendar of a clock that calls that moment now.
+    /// Creates a mapping in which `now` corresponds to the current system time.
     pub fn new(now: Moment) -> Calendar {
         let unix_ms = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_millis() as u64);
         Calendar { now, unix_ms }
     }
 
-    /// In milliseconds since 1970.
+    /// Returns the wall-clock time of `at`, in milliseconds since the Unix epoch.
     pub fn unix_ms(&self, at: Moment) -> u64 {
         self.unix_ms.saturating_sub(self.now.since(at).as_millis() as u64)
     }

@@ -1,5 +1,5 @@
-//! Tenure keeps every feed running on exactly one node of a cluster. This crate is the doing: what
-//! the machines of `tenure_core` decide is carried out here, and everything people touch is here.
+//! Tenure keeps every feed running on exactly one node of a cluster. This crate carries out the decisions of the state
+//! machines in `tenure_core`, and contains the user-facing parts: the command line, the settings and the HTTP API.
 
 pub mod api;
 pub mod calendar;

@@ -1,4 +1,4 @@
-//! The `tenure` program. Everything is in the library.
+//! The `tenure` binary, a thin wrapper around the library crate.
 
 use std::process::ExitCode;
 

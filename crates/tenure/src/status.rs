@@ -1,5 +1,6 @@
-//! What holders say about their flows: never the truth, which the store has. Each node pushes it one-way to every
-//! server, changes at once and everything every [`EVERY`]; it is kept in memory and judged by token.
+//! The status reports that nodes send about the flows they hold. Reports are informational; only the store is
+//! authoritative. Each node pushes changes to every server immediately, and a full report every [`EVERY`]. Servers keep
+//! the reports in memory, and use the fencing token to decide which report is newer.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -15,88 +16,89 @@ use tenure_core::{
     token::Token,
 };
 
-/// A node tells everything this often, even if nothing changed.
+/// Interval between a node's full reports, which are sent even if nothing has changed.
 pub const EVERY: Duration = Duration::from_secs(5);
-/// A word older than this no longer counts: two whole periods were missed.
+/// A report older than this is stale, because two full reports in a row have been missed.
 pub const STALE: Duration = Duration::from_secs(12);
 
-/// One push of a node.
+/// A status report that a node pushes to the servers.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct NodeReport {
-    /// Who speaks.
+    /// The node that sent the report.
     pub node: NodeName,
-    /// In which of its lives; later ones compare greater.
+    /// The node's session. Later sessions compare greater.
     pub session: SessionId,
-    /// Rises with each push of this session, so that a late one is told apart.
+    /// A sequence number within the session, used to detect reports that arrive out of order.
     pub number: u64,
-    /// True if `flows` is everything it has: what it does not name any more is forgotten.
+    /// Whether `flows` lists all of the node's flows. If so, the receiver forgets the node's other flows.
     pub complete: bool,
-    /// With each push of everything, where the system tells.
+    /// The node's CPU time. It is sent with full reports, if the operating system provides it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub time: Option<ProcessorTime>,
-    /// What changed, or everything.
+    /// The flows whose status changed, or all of the node's flows if `complete` is set.
     pub flows: Vec<FlowReport>,
 }
 
-/// What the holder says about one flow.
+/// The status of one flow, as reported by the node that holds it.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct FlowReport {
-    /// Which flow.
+    /// The ID of the flow.
     pub flow: FlowId,
-    /// The token it runs under, attempt included.
+    /// The fencing token under which the flow runs, including the attempt number.
     pub token: Token,
-    /// How far along.
+    /// The stage of the flow's pipeline.
     pub stage: HolderStage,
-    /// Why it does not run, or what is notable about one that does (`quiet`).
+    /// The reason why the flow is not running, or a warning such as `quiet` if it is.
     pub reason: Option<Reason>,
-    /// The latest failure under this grant, even if it runs again.
+    /// The most recent failure since the flow was granted to this node, even if the flow has recovered.
     pub last_error: Option<Reason>,
-    /// How much passes through.
+    /// The flow's throughput and counters.
     pub rates: Rates,
-    /// How long ago the last bytes came from the upstream, in milliseconds, when this was said;
-    /// none before the first.
+    /// Milliseconds since data last arrived from the upstream, at the time of the report. `None` if no data has arrived
+    /// yet.
     pub last_record_age_ms: Option<u64>,
-    /// Where the feed stands in its sink, if it has positions.
+    /// The feed's position as stored in the sink, if the feed has positions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub position: Option<String>,
 }
 
-/// How much passes through a flow. Counters start at zero with each holder.
+/// A flow's throughput and counters. The counters restart from zero when the flow moves to another node.
 #[derive(Clone, Copy, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct Rates {
     /// Bytes received per second, over the last few seconds.
     pub bytes_per_second: f64,
-    /// Records settled per second, over the last few seconds.
+    /// Records committed per second, over the last few seconds.
     pub records_per_second: f64,
-    /// Bytes received.
+    /// Total number of bytes received.
     pub bytes: u64,
-    /// Records settled (durable in the sink).
+    /// Number of records committed (durable in the sink).
+    #[serde(rename = "settled")]
     pub settled: u64,
-    /// Bad records kept aside.
+    /// Number of records rejected as invalid.
     pub rejected: u64,
-    /// Records dropped because their position was not above the settled one.
+    /// Number of records dropped as duplicates, because their position was not above the committed one.
     pub repeated: u64,
-    /// Records that the flow does not want; see the codec's `where`.
-    #[serde(default)]
+    /// Number of records filtered out by the codec's `where`.
+    #[serde(default, rename = "unwanted")]
     pub unwanted: u64,
 }
 
-/// A word about a flow, and who said it when.
+/// The latest report about a flow, with its sender and the time it was received.
 #[derive(Clone, PartialEq, Debug)]
 pub struct FlowStatus {
-    /// What was said.
+    /// The contents of the report.
     pub report: FlowReport,
-    /// Who said it.
+    /// The node that sent the report.
     pub node: NodeName,
-    /// In which of its lives.
+    /// The sender's session.
     pub session: SessionId,
-    /// When it was last said, on the listener's clock.
+    /// When the report was received, by the receiver's clock.
     pub heard: Moment,
-    /// Since when the same stage was said under the same token, on the listener's clock.
+    /// When the current stage was first reported under the current token, by the receiver's clock.
     pub since: Moment,
 }
 
-/// The latest word about every flow. Only what was heard; deciding is left to
+/// The latest status report for every flow. This type only stores reports; a flow's state is derived from them by
 /// [`tenure_core::flow::state::observed`].
 #[derive(Debug, Default)]
 pub struct Statuses {
@@ -104,21 +106,20 @@ pub struct Statuses {
     nodes: BTreeMap<NodeName, Heard>,
 }
 
-/// The latest push of a node.
+/// The metadata of the latest report received from a node.
 #[derive(Clone, Copy, Debug)]
 struct Heard {
     session: SessionId,
     number: u64,
     at: Moment,
     time: Option<ProcessorTime>,
-    /// Between its last two times.
+    /// The node's CPU load between its last two CPU time samples.
     processors: Option<Processors>,
 }
 
 impl Statuses {
-    /// Takes in a push, and says which flows have a new word that differs in more than numbers
-    /// (stage, reason or token). A push that comes late is ignored; a word under a lesser token
-    /// than the known one is, too.
+    /// Records a node's report, and returns the flows whose stage, reason or token changed. A report that arrives out
+    /// of order is ignored, and so is a flow's entry if its token is lower than the known one.
     pub fn hear(&mut self, now: Moment, push: NodeReport) -> Vec<FlowId> {
         let NodeReport { node, session, number, complete, time, flows } = push;
         if self.nodes.get(&node).is_some_and(|known| (known.session, known.number) >= (session, number)) {
@@ -150,18 +151,18 @@ impl Statuses {
         (!same).then_some(id)
     }
 
-    /// True if a node that used to report in that life has not done so for too long. One that has
-    /// never done so is not called silent: the listener may be new.
+    /// Whether a node has reported in this session before, but not recently. A node that has never reported does not
+    /// count as silent, because this server may have only just started.
     pub fn is_silent(&self, node: &NodeName, session: SessionId, now: Moment) -> bool {
         self.nodes.get(node).is_some_and(|heard| heard.session == session && now.since(heard.at) > STALE)
     }
 
-    /// What a node wanted over the last few seconds, if it says.
+    /// Returns a node's CPU load over the last few seconds, if the node has reported it recently.
     pub fn processors(&self, node: &NodeName, session: SessionId, now: Moment) -> Option<Processors> {
         self.nodes.get(node).filter(|heard| heard.session == session && now.since(heard.at) <= STALE)?.processors
     }
 
-    /// The counters that were told lately.
+    /// Returns the CPU times of the nodes that reported recently, and the counters of all running flows.
     pub fn sample(&self, now: Moment) -> CounterSample {
         let nodes = self.nodes.iter().filter(|(_, heard)| now.since(heard.at) <= STALE);
         let flows = self.flows.values().map(|status| &status.report).filter(|it| it.stage == HolderStage::Running);
@@ -171,25 +172,25 @@ impl Statuses {
         }
     }
 
-    /// The latest word about a flow.
+    /// Returns the latest report about a flow.
     pub fn flow(&self, id: &FlowId) -> Option<&FlowStatus> {
         self.flows.get(id)
     }
 
-    /// Forgets a flow that is no more.
+    /// Discards the report of a flow that was removed.
     pub fn forget(&mut self, id: &FlowId) {
         self.flows.remove(id);
     }
 }
 
 impl FlowStatus {
-    /// The word as [`tenure_core::flow::state::observed`] wants it.
+    /// Converts the report into the input that [`tenure_core::flow::state::observed`] requires.
     pub fn word(&self, now: Moment) -> Word<'_> {
         let FlowReport { token, stage, reason, .. } = &self.report;
         Word { token: *token, stage: *stage, reason: reason.as_ref(), fresh: now.since(self.heard) <= STALE }
     }
 
-    /// How long ago the last bytes came, as far as known now.
+    /// Returns the time since data last arrived from the upstream, including the age of the report itself.
     pub fn last_record_age(&self, now: Moment) -> Option<Duration> {
         self.report.last_record_age_ms.map(|ms| Duration::from_millis(ms) + now.since(self.heard))
     }

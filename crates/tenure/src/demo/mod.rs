@@ -1,6 +1,6 @@
-//! `tenure demo`: the main job on one machine, for everybody to see. Three real node processes keep
-//! some hundred feeds flowing into a database, one of them is killed, and the feed server's own
-//! record says what was lost, doubled or late.
+//! `tenure demo`: demonstrates failover on one machine. Three real node processes stream a few hundred feeds into a
+//! database, and one of the nodes is killed. The database is then compared with the feed server's own log, to count
+//! lost and duplicated records and to measure the longest gap.
 
 mod show;
 mod story;
@@ -13,64 +13,65 @@ use tenure_fleet::process;
 /// Arguments of `tenure demo`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Args {
-    /// Stop by itself after that many seconds of production; at least 5. Without it, run until Ctrl-C.
+    /// Stop after the feeds have produced records for this many seconds, from 5 to 86400. Without this option, the demo
+    /// runs until Ctrl-C.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(5..=86_400))]
     pub seconds: Option<u64>,
 
-    /// How many feeds there are: half of them over TCP, half over WebSocket.
+    /// Number of feeds, from 1 to 5000. Half of them use TCP and half WebSocket.
     #[arg(long, value_name = "N", default_value_t = 300, value_parser = clap::value_parser!(u16).range(1..=5_000))]
     pub feeds: u16,
 
-    /// Records per second of each feed.
+    /// Records per second in each feed, from 0.01 to 1000.
     #[arg(long, value_name = "N", default_value_t = 5.0, value_parser = rate)]
     pub rate: f64,
 
-    /// Which node is killed on the way.
+    /// The node to kill during the demo.
     #[arg(long, value_enum, default_value_t = Victim::Leader)]
     pub kill: Victim,
 
-    /// Keep the directory with the database, the nodes' data and their logs.
+    /// Keep the temporary directory, which contains the database and the nodes' data and logs.
     #[arg(long)]
     pub keep: bool,
 
-    /// Used by the demo itself, to start its nodes so that they cannot outlive it.
+    /// Internal: run as a node that exits when the demo process with this ID does.
     #[arg(long, hide = true, value_name = "PID")]
     pub child_of: Option<u32>,
 
-    /// What such a node is started with.
+    /// Internal: the command line of a node started with --child-of.
     #[arg(last = true, hide = true)]
     pub node: Vec<OsString>,
 }
 
-/// A node by its part in the cluster.
+/// The node to kill, chosen by its role in the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 pub enum Victim {
-    /// The one that leads the replicated store: the hardest case.
+    /// The Raft leader of the store, which is the hardest case.
     Leader,
-    /// The one that assigns flows to nodes.
+    /// The coordinator, which assigns flows to nodes.
     Coordinator,
-    /// One that is neither, if there is one.
+    /// A node that is neither the leader nor the coordinator, if there is one.
     Plain,
-    /// None.
+    /// Do not kill any node.
     Nobody,
 }
 
 fn rate(text: &str) -> Result<f64, String> {
     let rate: f64 = text.parse().map_err(|_| format!("{text:?} is not a number"))?;
-    if (0.01..=1000.0).contains(&rate) { Ok(rate) } else { Err("must be 0.01 to 1000".to_owned()) }
+    if (0.01..=1000.0).contains(&rate) { Ok(rate) } else { Err("must be between 0.01 and 1000".to_owned()) }
 }
 
-/// Runs the demo. The exit code is 0 if nothing was lost and nothing doubled, else 1. Errors if the
-/// cluster cannot be brought up; the nodes' logs are kept then, and the error says where.
+/// Runs the demo. The exit code is 0 if no records were lost or duplicated, and 1 otherwise. If the cluster cannot be
+/// started, the nodes' logs are kept and the error gives their location.
 pub async fn run(args: Args) -> Result<ExitCode> {
     if let Some(parent) = args.child_of {
         return process::become_child_of(parent, &args.node).into_diagnostic();
     }
     let dir = tempfile::Builder::new().prefix("tenure-demo-").tempdir().into_diagnostic();
-    let dir = dir.wrap_err("cannot create a directory for the demo; set TMPDIR to one that can be written")?;
+    let dir = dir.wrap_err("cannot create a directory for the demo; set TMPDIR to a writable directory")?;
     let told = story::tell(&args, dir.path()).await;
     if !args.keep && matches!(told, Ok(code) if code == ExitCode::SUCCESS) {
-        // It is in the system's place for such things; an error is worth no alarm.
+        // Ignore a failed cleanup, because the directory is in the system's temporary directory anyway.
         let _removed = dir.close();
         return told;
     }
@@ -81,7 +82,7 @@ pub async fn run(args: Args) -> Result<ExitCode> {
     })
 }
 
-/// The longest the demo waits for what was sent to be stored, once production has stopped.
+/// Maximum time to wait, after the feeds have stopped, for all records that were sent to be stored.
 pub const SETTLE: Duration = Duration::from_secs(10);
 
 #[cfg(test)]

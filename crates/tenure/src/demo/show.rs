@@ -1,5 +1,5 @@
-//! How the demo talks: a line per happening with the time, a table of nodes now and then, and a
-//! progress bar where there is a terminal to draw it on.
+//! The demo's output: a timestamped line per event, an occasional table of nodes, and a progress bar if standard output
+//! is a terminal.
 
 use std::{
     io::{IsTerminal, Write},
@@ -9,10 +9,10 @@ use std::{
 
 use indicatif::{ProgressBar, ProgressStyle};
 
-/// How often progress becomes a line where no bar can be drawn.
+/// Interval between progress lines when standard output is not a terminal.
 const LINE_EVERY: Duration = Duration::from_secs(5);
 
-/// The stage.
+/// Prints the demo's events and progress.
 #[derive(Debug)]
 pub(super) struct Show {
     start: Instant,
@@ -31,7 +31,7 @@ pub(super) struct NodeRow {
 }
 
 impl Show {
-    /// A show of known length, or of none.
+    /// Creates the output, with a progress bar if the demo's `length` is known and a spinner otherwise.
     pub(super) fn new(length: Option<Duration>) -> Show {
         let bar = std::io::stdout().is_terminal().then(|| match length {
             Some(length) => {
@@ -46,12 +46,12 @@ impl Show {
         Show { start: Instant::now(), bar, last_line: Mutex::new(Instant::now()) }
     }
 
-    /// Something happened.
+    /// Prints an event, prefixed with the time since the demo started.
     pub(super) fn say(&self, what: &str) {
         self.line(&format!("{:>6.1} s  {what}", self.start.elapsed().as_secs_f64()));
     }
 
-    /// A line as it is.
+    /// Prints a line without a timestamp.
     pub(super) fn line(&self, line: &str) {
         match &self.bar {
             Some(bar) => bar.suspend(|| write(line)),
@@ -59,7 +59,8 @@ impl Show {
         }
     }
 
-    /// How far it is, and how things are.
+    /// Updates the progress bar with the elapsed time and a status text. Without a terminal, prints the status
+    /// periodically instead.
     pub(super) fn progress(&self, done: Duration, how: &str) {
         if let Some(bar) = &self.bar {
             bar.set_position(done.as_millis() as u64);
@@ -73,12 +74,12 @@ impl Show {
         }
     }
 
-    /// Who has how much.
+    /// Prints the table of nodes with their flow counts.
     pub(super) fn table(&self, rows: &[NodeRow]) {
         table(rows).iter().for_each(|line| self.line(line));
     }
 
-    /// No more progress; lines only.
+    /// Removes the progress bar. Lines can still be printed afterwards.
     pub(super) fn finish(&self) {
         if let Some(bar) = &self.bar {
             bar.finish_and_clear();
@@ -90,7 +91,7 @@ fn plain() -> ProgressStyle {
     ProgressStyle::default_bar()
 }
 
-/// A reader that has gone, such as `head`, must not end the demo in the middle.
+/// Prints a line and ignores write errors, so that a closed pipe (`| head`) does not abort the demo halfway.
 fn write(line: &str) {
     let _reader_gone = writeln!(std::io::stdout(), "{line}");
 }
@@ -104,7 +105,7 @@ fn table(rows: &[NodeRow]) -> Vec<String> {
     std::iter::once(head).chain(rows.iter().map(row)).collect()
 }
 
-/// `12,345,678`
+/// Formats a number with thousands separators, such as `12,345,678`.
 pub(super) fn number(number: u64) -> String {
     let digits = number.to_string();
     let groups: Vec<&str> =
@@ -112,7 +113,7 @@ pub(super) fn number(number: u64) -> String {
     groups.join(",")
 }
 
-/// `3.42 s`
+/// Formats a duration in seconds, such as `3.42 s`.
 pub(super) fn seconds(span: Duration) -> String {
     format!("{:.2} s", span.as_secs_f64())
 }

@@ -1,4 +1,4 @@
-//! The course of the demo.
+//! The demo's scenario: start a cluster, apply flows, kill and restart nodes, and check the result.
 
 use std::{
     path::{Path, PathBuf},
@@ -25,30 +25,29 @@ use super::{
     show::{NodeRow, Show, number, seconds},
 };
 
-/// How long three processes may take to become a cluster, and flows to run for the first time.
+/// Maximum time for the three nodes to form a cluster, and for the flows to start running.
 const BRING_UP: Duration = Duration::from_secs(60);
-/// How often the state of things is looked at.
+/// Interval at which the nodes and the progress are polled.
 const LOOK: Duration = Duration::from_millis(200);
-/// How long things are left alone before the next act.
+/// Pause between two steps of the scenario.
 const BREATH: Duration = Duration::from_secs(2);
-/// When a node is lost in a demo without an end, and the time between two losses.
+/// Time until the first node is killed if `--seconds` is not given. Further kills follow every `KILL_INTERVAL`.
 const FIRST_LOSS: Duration = Duration::from_secs(15);
 const BETWEEN_LOSSES: Duration = Duration::from_secs(60);
-/// How long nodes may take to end when asked to.
+/// Maximum time for the nodes to shut down at the end.
 const END: Duration = Duration::from_secs(4);
 
-/// The whole demo, in an existing directory.
+/// Runs the demo in `dir`, which must exist.
 pub(super) async fn tell(args: &Args, dir: &Path) -> Result<ExitCode> {
     let mut interrupts = Interrupts::new().into_diagnostic()?;
     let mut demo = Demo::new(args, dir)?;
     if cfg!(debug_assertions) {
-        demo.show
-            .line("This is an unoptimised build, so its times are longer than those of `cargo run --release -- demo`.");
+        demo.show.line("This is an unoptimised build, so it is slower than `cargo run --release -- demo`.");
     }
     let server = tokio::select! {
         server = demo.bring_up() => server?,
         () = interrupts.stop() => {
-            demo.show.say("asked to stop before all feeds flowed");
+            demo.show.say("interrupted before all flows were running");
             return Ok(ExitCode::FAILURE);
         }
     };
@@ -56,18 +55,18 @@ pub(super) async fn tell(args: &Args, dir: &Path) -> Result<ExitCode> {
     tokio::select! {
         failed = demo.acts(&server) => failed?,
         () = sleep(length) => {}
-        () = interrupts.stop() => demo.show.say("asked to stop"),
+        () = interrupts.stop() => demo.show.say("interrupted; stopping the feeds and checking the data"),
     }
     tokio::select! {
         code = demo.close(&server) => code,
         () = interrupts.stop() => {
-            demo.show.say("asked again: stopping without a balance");
+            demo.show.say("interrupted again; exiting without checking the data");
             Ok(ExitCode::FAILURE)
         }
     }
 }
 
-/// Ctrl-C and SIGTERM.
+/// Listens for Ctrl-C and SIGTERM.
 struct Interrupts {
     interrupt: Signal,
     terminate: Signal,
@@ -90,13 +89,13 @@ fn since_start(server: &FeedServer) -> Duration {
     server.now().since(Moment(0))
 }
 
-/// Everything the acts share.
+/// The state that all steps of the demo share.
 struct Demo {
     args: Args,
     show: Show,
     fleet: Fleet,
     database: PathBuf,
-    /// Whom we killed, as the closing says it.
+    /// The nodes that were killed, with their roles, for the final summary.
     killed: Vec<String>,
 }
 
@@ -112,32 +111,33 @@ impl Demo {
         })
     }
 
-    /// Three processes become a cluster, feeds start to produce, flows are applied and run.
+    /// Starts the cluster and the feed server, applies the flows, and waits until all of them are running.
     async fn bring_up(&mut self) -> Result<FeedServer> {
-        self.start_nodes().await.into_diagnostic().wrap_err("the cluster did not come up")?;
+        self.start_nodes().await.into_diagnostic().wrap_err("the cluster failed to start")?;
         let Args { feeds, rate, .. } = self.args;
         let plan = FeedPlan { rate, ..FeedPlan::new(feeds.into()) };
-        let server = FeedServer::start(&plan).into_diagnostic().wrap_err("the feed server cannot start")?;
+        let server = FeedServer::start(&plan).into_diagnostic().wrap_err("cannot start the feed server")?;
         self.show.say(&format!(
-            "a feed server on {}: {feeds} feeds, {rate} records per second each, half of them WebSockets",
+            "started a feed server on {}: {feeds} feeds with {rate} records per second each, half TCP and \
+             half WebSocket",
             server.address()
         ));
         self.apply(&server).await?;
         self.all_read(&server, BRING_UP).await?;
         let took = seconds(since_start(&server));
-        self.show.say(&format!("every feed has a reader, {took} after the first record"));
+        self.show.say(&format!("all feeds are being read, {took} after the first record"));
         self.even(&server).await?;
         self.table().await;
         Ok(server)
     }
 
     async fn start_nodes(&mut self) -> std::io::Result<()> {
-        self.show.say(&format!("three nodes start in {}", self.fleet.dir().display()));
+        self.show.say(&format!("starting three nodes in {}", self.fleet.dir().display()));
         for _ in 0..3 {
             let node = self.fleet.plan(&[], &[])?;
             self.fleet.start(node)?;
             if node == 0 {
-                // The others join it.
+                // Wait for the first node, because the others join it.
                 self.fleet.ready(node, BRING_UP).await?;
             }
         }
@@ -145,7 +145,7 @@ impl Demo {
             self.fleet.ready(node, BRING_UP).await?;
             let (id, api) =
                 (self.fleet.process(node).map_or(0, |process| process.id()), self.fleet.api(node).address());
-            self.show.say(&format!("{} serves: process {id}, http://{api}", self.fleet.name(node)));
+            self.show.say(&format!("{} is ready: process {id}, http://{api}", self.fleet.name(node)));
         }
         self.fleet.voters(3, BRING_UP).await
     }
@@ -155,20 +155,20 @@ impl Demo {
         let ways = [Way::Tcp, Way::WebSocket];
         let flow = |number: usize| documents::flow(server, number, ways[number % 2], &sink);
         let flows: Vec<_> = (0..usize::from(self.args.feeds)).map(flow).collect();
-        let applied = self.fleet.api(0).apply(&flows).await.into_diagnostic().wrap_err("the flows were not applied")?;
+        let applied = self.fleet.api(0).apply(&flows).await.into_diagnostic().wrap_err("cannot apply the flows")?;
         if applied.failed > 0 {
             return Err(miette!(
-                "{} of {} flows were refused: {:?}",
+                "{} of {} flows were rejected: {:?}",
                 applied.failed,
                 flows.len(),
                 applied.outcomes.first()
             ));
         }
-        self.show.say(&format!("{} flows applied, into {}", flows.len(), self.database.display()));
+        self.show.say(&format!("applied {} flows that write to {}", flows.len(), self.database.display()));
         Ok(())
     }
 
-    /// Plays until somebody else says that it is enough.
+    /// Kills and restarts nodes on schedule. It returns only on an error; the caller cancels it when the demo ends.
     async fn acts(&mut self, server: &FeedServer) -> Result<()> {
         let first = self.args.seconds.map_or(FIRST_LOSS, |seconds| Duration::from_secs(seconds) / 3);
         self.watch(server, first.saturating_sub(since_start(server)).max(BREATH)).await?;
@@ -176,7 +176,7 @@ impl Demo {
         let from = turns.iter().position(|victim| *victim == self.args.kill);
         if let Some(from) = from {
             self.lose(server, self.args.kill).await?;
-            // With an end in sight one loss is the story; without, they come in turns.
+            // With `--seconds`, kill only one node. Otherwise, keep killing a node of each role in turn.
             let further = if self.args.seconds.is_some() { 0 } else { usize::MAX };
             for victim in turns.iter().cycle().skip(from + 1).take(further) {
                 self.watch(server, BETWEEN_LOSSES).await?;
@@ -186,10 +186,10 @@ impl Demo {
         self.watch(server, Duration::MAX).await
     }
 
-    /// One node dies without a word, its flows go on elsewhere, and it comes back.
+    /// Kills a node with SIGKILL, waits for its flows to fail over, and restarts it.
     async fn lose(&mut self, server: &FeedServer, victim: Victim) -> Result<()> {
         let Some(cluster) = self.fleet.cluster().await else {
-            return Err(miette!("no node answers"));
+            return Err(miette!("no node is responding"));
         };
         let node = self.pick(victim, &cluster);
         let (name, roles) = (self.fleet.name(node).to_owned(), roles(&cluster, self.fleet.name(node)));
@@ -199,22 +199,22 @@ impl Demo {
         let part = if roles.is_empty() { "neither coordinator nor raft leader" } else { &roles };
         let lost_at = server.now();
         self.fleet.kill(node).into_diagnostic()?;
-        self.show.say(&format!("SIGKILL to {name} (process {id}): {part}, {flows} flows"));
+        self.show.say(&format!("sent SIGKILL to {name} (process {id}): {part}, {flows} flows"));
         self.killed.push(format!("{name} ({part})"));
 
         self.left(server, lost_at, flows as usize).await?;
         self.all_read(server, BRING_UP).await?;
         let gaps = server.report().gaps_between(lost_at, server.now());
-        self.show.say(&format!("every feed has a reader again: {gaps}"));
+        self.show.say(&format!("all feeds are being read again: {gaps}"));
         self.watch(server, BREATH).await?;
 
         let back_at = server.now();
         self.fleet.start(node).into_diagnostic()?;
         self.fleet.ready(node, BRING_UP).await.into_diagnostic()?;
-        self.show.say(&format!("{name} is back, with its name and its data"));
+        self.show.say(&format!("restarted {name} with the same name and data directory"));
         self.even(server).await?;
         let gaps = server.report().gaps_between(back_at, server.now());
-        self.show.say(&format!("flows have moved to it, one by one: {gaps}"));
+        self.show.say(&format!("rebalanced the flows, one handover at a time: {gaps}"));
         self.table().await;
         Ok(())
     }
@@ -231,7 +231,7 @@ impl Demo {
         picked.or(plain).unwrap_or(0)
     }
 
-    /// Looks on for some time.
+    /// Shows progress for the given time, without changing anything.
     async fn watch(&mut self, server: &FeedServer, time: Duration) -> Result<()> {
         let start = Instant::now();
         while start.elapsed() < time {
@@ -240,8 +240,8 @@ impl Demo {
         Ok(())
     }
 
-    /// Waits until the feed server has seen that many readers go; at most a moment, because a
-    /// process that is gone has closed its sockets.
+    /// Waits until the feed server has seen `count` readers disconnect. The wait is short, because the kernel closes a
+    /// killed process's sockets immediately.
     async fn left(&mut self, server: &FeedServer, since: Moment, count: usize) -> Result<()> {
         let start = Instant::now();
         while server.ledger().left_between(since, Moment(u64::MAX)).len() < count && start.elapsed() < BREATH {
@@ -255,14 +255,14 @@ impl Demo {
         while server.read_now() < usize::from(self.args.feeds) {
             if start.elapsed() > within {
                 let read = server.read_now();
-                return Err(miette!("only {read} of {} feeds have a reader after {within:?}", self.args.feeds));
+                return Err(miette!("only {read} of {} feeds are being read after {within:?}", self.args.feeds));
             }
             self.look(server).await?;
         }
         Ok(())
     }
 
-    /// Waits until no node has more than one flow more than another, and says that all run.
+    /// Waits until all flows are running and the nodes' flow counts differ by at most one.
     async fn even(&mut self, server: &FeedServer) -> Result<()> {
         let start = Instant::now();
         while start.elapsed() < BRING_UP {
@@ -274,11 +274,11 @@ impl Demo {
                 return Ok(());
             }
         }
-        self.show.say(&format!("the flows are not even after {BRING_UP:?}"));
+        self.show.say(&format!("the flows are still not balanced after {BRING_UP:?}"));
         Ok(())
     }
 
-    /// One look: is every process that should live alive, and how far are we?
+    /// Checks that no node has exited unexpectedly, updates the progress, and sleeps for one poll interval.
     async fn look(&mut self, server: &FeedServer) -> Result<()> {
         self.fleet.check().into_diagnostic()?;
         let stored = balance::rows_sqlite(&self.database, TABLE).unwrap_or(0);
@@ -316,44 +316,48 @@ impl Demo {
         self.show.table(&rows);
     }
 
-    /// Production stops, what was sent settles, the nodes end, and the books are closed.
+    /// Stops the feeds, waits for the remaining records to be stored, shuts the nodes down and prints the summary.
     async fn close(&mut self, server: &FeedServer) -> Result<ExitCode> {
         self.show.finish();
         server.stop_production();
-        self.show.say(&format!("production stops after {} records", number(server.sent())));
+        self.show.say(&format!("stopped the feeds after {} records", number(server.sent())));
         let settled = self.settle(server).await?;
         self.table().await;
         self.fleet.end(END).await.into_diagnostic()?;
         let count = self.count(server)?;
         let missing = count.missing(5);
-        // What comes after the time to settle comes too late; what is doubled is doubled whenever.
+        // Records that arrive after the timeout still count as lost, but duplicates count no matter when they were
+        // written.
         let balance = if settled.is_even() { count.balance() } else { settled };
-        let killed = if self.killed.is_empty() { "nobody".to_owned() } else { self.killed.join(", then ") };
-        self.show.say(&format!("the nodes have ended; killed on the way: {killed}"));
+        let killed = if self.killed.is_empty() { "none".to_owned() } else { self.killed.join(", then ") };
+        self.show.say(&format!("all nodes have shut down; killed during the demo: {killed}"));
         if self.args.keep {
             self.show.line(&format!("          database, data and logs are kept in {}", self.fleet.dir().display()));
         }
         if !balance.is_even() {
             let place = self.fleet.dir().display();
-            self.show.line(&format!("the balance is not even; database, data and logs are kept in {place}"));
-            self.show.line(&format!("{} rows were never sent; first records missing: {missing:?}", balance.strange));
+            self.show.line(&format!(
+                "the stored records do not match those sent; database, data and logs are kept in {place}"
+            ));
+            self.show
+                .line(&format!("{} stored rows were never sent; first missing records: {missing:?}", balance.strange));
         }
         self.show.line(&format!("{balance}\nlongest gap {}", seconds(server.report().longest_gap())));
         Ok(if balance.is_even() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
 
-    /// Waits until everything sent is stored, or the time for it is over.
+    /// Waits until every record that was sent is stored, or until `CATCH_UP_TIMEOUT` has passed.
     async fn settle(&mut self, server: &FeedServer) -> Result<Balance> {
         let start = Instant::now();
         loop {
             let late = start.elapsed() >= SETTLE;
             let rows = balance::rows_sqlite(&self.database, TABLE).unwrap_or(0);
-            // Counting everything is for when the quick look says that all may be there.
+            // The full comparison is expensive, so run it only once the row count suggests that everything has arrived.
             if late || rows >= server.sent() {
                 let balance = self.count(server)?.balance();
                 if late || balance.is_even() {
                     let (stored, took) = (number(balance.stored), seconds(start.elapsed()));
-                    self.show.say(&format!("{stored} of them are stored, {took} later"));
+                    self.show.say(&format!("{stored} records are stored after another {took}"));
                     return Ok(balance);
                 }
             }
