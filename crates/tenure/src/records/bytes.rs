@@ -1,5 +1,5 @@
-//! Records as bytes: a format version, then JSON, so that an operator can read what the store holds
-//! and a later version can tell what it reads.
+//! The byte encoding of stored records: a format version followed by JSON. JSON lets an operator read the contents of
+//! the store, and the version lets a later release recognise the format.
 
 use std::fmt;
 
@@ -8,25 +8,27 @@ use tenure_store::Value;
 
 const VERSION: &[u8] = b"1 ";
 
-/// These bytes are not a record this version knows.
+/// Error returned when stored bytes are not a record that this release can decode.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Undecodable {
-    /// What is wrong, for people.
+    /// Human-readable description of the problem.
     pub why: String,
 }
 
-/// A record as bytes.
+/// Encodes a record for storage.
 pub fn encode<T: Serialize>(record: &T) -> Value {
     let mut bytes = VERSION.to_vec();
-    // Plain data with text keys: serialising it to memory has no way to fail.
-    serde_json::to_writer(&mut bytes, record).expect("records are plain data with text keys");
+    // Serialising plain data with string keys to memory cannot fail.
+    serde_json::to_writer(&mut bytes, record).expect("records are plain data with string keys");
     bytes.into()
 }
 
-/// Bytes as a record.
+/// Decodes a stored record.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Undecodable> {
     let Some(json) = bytes.strip_prefix(VERSION) else {
-        return Err(Undecodable { why: "written by a version of Tenure that this one does not know".to_owned() });
+        return Err(Undecodable {
+            why: "unknown record format; it was written by another version of Tenure".to_owned(),
+        });
     };
     serde_json::from_slice(json).map_err(|error| Undecodable { why: error.to_string() })
 }
@@ -49,12 +51,12 @@ mod tests {
     #[test]
     fn a_record_survives_the_round_trip_and_foreign_bytes_are_refused() {
         assert_eq!(decode::<Cordon>(&encode(&Cordon::Draining)), Ok(Cordon::Draining));
-        assert!(decode::<Cordon>(b"2 \"draining\"").unwrap_err().why.contains("does not know"));
+        assert!(decode::<Cordon>(b"2 \"draining\"").unwrap_err().why.contains("unknown record format"));
         assert!(decode::<Cordon>(b"1 \"drain\"").is_err());
         assert!(decode::<Cordon>(b"").is_err());
     }
 
-    /// These fields have defaults, so under another name they would be lost in silence.
+    /// These fields have defaults, so renaming one would silently discard its stored value.
     #[test]
     fn fields_are_stored_under_the_names_of_the_first_release() {
         fn rewritten<T: Serialize + DeserializeOwned>(stored: &Value) -> Value {

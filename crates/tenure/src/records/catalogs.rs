@@ -1,4 +1,4 @@
-//! What people and the reader write of a catalog.
+//! Transactions on a catalog's records, made by API requests and by the catalog reconciler.
 
 use tenure_core::{
     catalog::{BadRow, Catalog, CatalogDocument, CatalogSync, reconciler::CatalogCommit},
@@ -16,7 +16,7 @@ use super::{
 };
 use crate::api::backend::{ApplyEffect, Refusal};
 
-/// What applying a catalog to what is there does, and the commit that does it.
+/// Returns the effect of applying a catalog document to the current state, and the transaction that applies it.
 pub fn applied(state: &ClusterState, document: &CatalogDocument) -> Result<(ApplyEffect, Txn), Refusal> {
     if let Some(unread) = unread_catalog(document, state.versions()) {
         return Err(Refusal::OlderNode(unread));
@@ -30,24 +30,25 @@ pub fn applied(state: &ClusterState, document: &CatalogDocument) -> Result<(Appl
             Ok((ApplyEffect::Created, txn.put(keys::catalog(name), record)))
         }
         Some(there) if there.forget => {
-            Err(Refusal::NotNow(format!("{name} is being removed; apply it again when it is gone")))
+            Err(Refusal::NotNow(format!("{name} is being removed; apply it again once the removal has finished")))
         }
         Some(there) if !document.flow.keeps_ids_of(&there.document.flow) => Err(Refusal::Invalid(format!(
-            "flow.id of {name} cannot be changed: positions hang on ids, so every feed would begin anew. If that is \
-             meant, remove the catalog with its flows first"
+            "cannot change flow.id of {name}: positions are stored by flow ID, so every feed would start \
+             again from scratch. If you intend that, first remove the catalog together with its flows"
         ))),
         Some(there) if there.document == *document => Ok((ApplyEffect::Unchanged, txn)),
         Some(_) => Ok((ApplyEffect::Updated, txn.put(keys::catalog(name), record))),
     }
 }
 
-/// Writes a catalog's record over the one that the cluster state shows.
+/// Writes a catalog's record, provided that the stored record is still the one in `state`.
 pub fn put_catalog(state: &ClusterState, catalog: &Catalog) -> Txn {
     let name = &catalog.document.catalog;
     standing(state, name).put(keys::catalog(name), encode(catalog))
 }
 
-/// Writes what a catalog remembers over what the cluster state shows; none removes the catalog.
+/// Writes a catalog's sync record, provided that the stored records are still those in `state`. Passing `None` removes
+/// the catalog.
 pub fn put_sync(state: &ClusterState, name: &CatalogName, sync: Option<&CatalogSync>) -> Txn {
     let seen = state.syncs.get(name);
     let txn = standing(state, name).guard(as_seen(keys::sync(name), seen.map(|seen| seen.modified)));
@@ -58,15 +59,15 @@ pub fn put_sync(state: &ClusterState, name: &CatalogName, sync: Option<&CatalogS
     }
 }
 
-/// Stands on the catalog's record being as the cluster state shows it.
+/// Starts a transaction that only commits if the catalog's record is still the one in `state`.
 fn standing(state: &ClusterState, name: &CatalogName) -> Txn {
     Txn::new().guard(as_seen(keys::catalog(name), state.catalogs.get(name).map(|seen| seen.modified)))
 }
 
-/// What the reader decided from this cluster state, as a transaction.
+/// Builds the transaction for the changes that the catalog reconciler derived from `state`.
 ///
 /// # Errors
-/// One of the flows cannot be changed now.
+/// Fails if one of the flows cannot be changed at the moment.
 pub fn commit(state: &ClusterState, commit: &CatalogCommit) -> Result<Txn, BadRow> {
     let CatalogCommit { office, owner, put, remove, sync } = commit;
     let mut txn = put_sync(state, &owner.catalog, sync.as_ref()).guard(plans::in_office(office));
@@ -83,7 +84,8 @@ pub fn commit(state: &ClusterState, commit: &CatalogCommit) -> Result<Txn, BadRo
     Ok(txn)
 }
 
-/// The record as a person's apply would leave it: what people have said of the flow stays.
+/// Returns the flow record with `document` applied, just as a user's `apply` would leave it. Anything else that users
+/// have set on the flow, such as its desired state, is kept.
 fn with_document(state: &ClusterState, seen: Option<FlowAsRead<'_>>, document: &Document) -> Result<Flow, Refusal> {
     if let Some(unread) = unread(document, state.versions()) {
         return Err(Refusal::OlderNode(unread));

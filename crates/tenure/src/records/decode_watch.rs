@@ -1,4 +1,4 @@
-//! What a watch brings, as the machines' words.
+//! Decodes changes from a store watch into inputs for the state machines.
 
 use std::sync::Arc;
 
@@ -15,8 +15,8 @@ use tracing::error;
 
 use super::{KeyKind, Undecodable, core_revision, decode, keys};
 
-/// A change in a node's inbox, as the node machine's input; none if it is not one of ours or cannot
-/// be read (which is said once here).
+/// Converts a change in a node's inbox into an input for the node state machine. Returns `None` if the key is not an
+/// inbox order, or if the order cannot be decoded, which is logged here.
 pub fn inbox_input(change: Change) -> Option<Input> {
     Some(match change {
         Change::Begin => Input::InboxBegin,
@@ -51,13 +51,13 @@ fn order(entry: &Entry) -> Option<(FlowId, Arc<InboxOrder>, Revision)> {
     match decode(&entry.value) {
         Ok(order) => Some((flow, Arc::new(order), core_revision(entry.modified))),
         Err(why) => {
-            error!(key = %entry.key, %why, "an order in the store cannot be read; the flow waits for another");
+            error!(key = %entry.key, %why, "cannot decode an assignment in this node's inbox; ignoring it until the flow is assigned again");
             None
         }
     }
 }
 
-/// The prefixes that make up the cluster's state.
+/// Returns the key prefixes of all records that make up the cluster state.
 pub fn cluster_state_prefixes() -> Vec<tenure_store::Key> {
     [keys::FLOWS, keys::NODES, keys::CORDONS, keys::ASSIGNMENTS, keys::VERDICTS, keys::OFFICE, keys::CLUSTER]
         .into_iter()
@@ -66,8 +66,8 @@ pub fn cluster_state_prefixes() -> Vec<tenure_store::Key> {
         .collect()
 }
 
-/// A change among the cluster state's records, as the mirror's word; none if it is not one of ours or
-/// cannot be read (which is said once here).
+/// Converts a change to a cluster state record into an event for the mirror. Returns `None` if the key is not part of
+/// the cluster state, or if the record cannot be decoded, which is logged here.
 pub fn watch_event(change: Change) -> Option<WatchEvent<Fact>> {
     Some(match change {
         Change::Begin => WatchEvent::Begin,
@@ -91,7 +91,7 @@ pub fn watch_event(change: Change) -> Option<WatchEvent<Fact>> {
     })
 }
 
-/// An entry as a fact.
+/// Decodes a store entry into a `Fact` about the cluster state.
 pub fn fact(entry: &Entry) -> Option<Fact> {
     let kind = keys::parse(&entry.key)?;
     let read = match kind {
@@ -107,10 +107,10 @@ pub fn fact(entry: &Entry) -> Option<Fact> {
         KeyKind::Sealing => stored(entry).map(|s| Fact::Sealing(Some(s))),
         KeyKind::Order(..) => return None,
     };
-    read.map_err(|why| error!(key = %entry.key, %why, "a record in the store cannot be read and is passed over")).ok()
+    read.map_err(|why| error!(key = %entry.key, %why, "cannot decode a record in the store; skipping it")).ok()
 }
 
-/// The record of an entry, with its revisions.
+/// Decodes the record in a store entry, together with its creation and modification revisions.
 pub fn stored<T: DeserializeOwned>(entry: &Entry) -> Result<Stored<T>, Undecodable> {
     let (created, modified) = (core_revision(entry.created), core_revision(entry.modified));
     Ok(Stored { value: decode(&entry.value)?, created, modified })

@@ -1,6 +1,6 @@
-//! A store's flows and catalogs in a form that another store can take.
+//! Exports a store's flows and catalogs in a form that another store can import.
 //!
-//! Revisions and node names mean nothing in another store, so the *portable* form of a record has none.
+//! Revisions and node names are meaningless in another store, so the *portable* form of a record omits them.
 
 use std::collections::BTreeMap;
 
@@ -19,22 +19,22 @@ use tenure_store::{Entry, Key, Snapshot};
 use super::{KeyKind, Undecodable, core_revision, decode, keys};
 use crate::api::views::{EXPORT_FORMAT, EXPORT_VERSION, ExportView, ExportedKeys, ExportedRecord};
 
-/// The prefixes of everything that an export contains.
+/// Returns the key prefixes of all records that an export contains.
 pub fn prefixes() -> Vec<Key> {
     [keys::CLUSTER, keys::SEALING, keys::CATALOGS, keys::SYNCS, keys::FLOWS, keys::CHECKPOINTS].map(Into::into).into()
 }
 
-/// The entry with exactly that key.
+/// Returns the snapshot's entry with exactly the given key.
 pub fn entry<'s>(snapshot: &'s Snapshot, key: &str) -> Option<&'s Entry> {
     snapshot.entries.binary_search_by(|entry| (*entry.key).cmp(key)).ok().map(|index| &snapshot.entries[index])
 }
 
-/// The record with exactly that key.
+/// Decodes the snapshot's record with exactly the given key.
 pub fn record<T: DeserializeOwned>(snapshot: &Snapshot, key: &str) -> Result<Option<T>, Undecodable> {
     entry(snapshot, key).map(decoded).transpose()
 }
 
-/// The record of an entry. An error names the key.
+/// Decodes the record in a store entry. The error message includes the key.
 pub(super) fn decoded<T: DeserializeOwned>(entry: &Entry) -> Result<T, Undecodable> {
     decode(&entry.value).map_err(|error| Undecodable { why: format!("cannot read the record {}: {error}", entry.key) })
 }
@@ -53,7 +53,8 @@ pub fn export(snapshot: &Snapshot, keyring: Option<&Keyring>) -> Result<ExportVi
                 let catalog: Catalog = decoded(entry)?;
                 let signer = keyring.filter(|_| catalog.document.has_secret(Secret::is_sealed));
                 catalogs.push(exported(name.as_str(), &catalog, signer));
-                // It is missing during an unfinished import. Without one the catalog would never be read.
+                // The sync record is missing during an unfinished import. Export a default one, because a catalog
+                // without a sync record is never read.
                 let sync = record(snapshot, &keys::sync(&name))?.unwrap_or_default();
                 syncs.push(exported(name.as_str(), &portable_sync(sync), None));
             }
@@ -88,16 +89,17 @@ fn exported(name: &str, record: &impl Serialize, signer: Option<&Keyring>) -> Ex
 }
 
 fn raw<T: Serialize>(record: &T) -> Box<RawValue> {
-    to_raw_value(record).expect("records are plain data with text keys")
+    to_raw_value(record).expect("records are plain data with string keys")
 }
 
-/// The bytes that a signature covers. They do not change if the file is reformatted.
+/// Returns the bytes of a record that its signature covers. Reformatting the export file does not change them.
 pub(super) fn signed_bytes(record: &RawValue) -> Option<Vec<u8>> {
     let members: BTreeMap<String, serde_json::Value> = serde_json::from_str(record.get()).ok()?;
     serde_json::to_vec(&members).ok()
 }
 
-/// The portable form of a stored flow. It has an owner only if the snapshot has the very catalog that created it.
+/// Returns the portable form of a stored flow. The flow keeps its owner only if the snapshot contains the catalog that
+/// created it, rather than a later catalog with the same name.
 pub(super) fn stored_flow(snapshot: &Snapshot, stored: &Entry) -> Result<Flow, Undecodable> {
     let mut flow: Flow = decoded(stored)?;
     flow.owner = flow.owner.filter(|owner| {
@@ -117,8 +119,8 @@ pub(super) fn portable_sync(mut sync: CatalogSync) -> CatalogSync {
     sync
 }
 
-/// The first difference between two portable flows. Restarts and `--force` do not count, and neither do the messages
-/// that a transfer has exchanged.
+/// Names the first difference between two portable flows. Ignores restarts, `--force`, and the messages that a transfer
+/// has exchanged.
 pub(super) fn flow_difference(a: &Flow, b: &Flow) -> Option<&'static str> {
     let transfer = |flow: &Flow| flow.transfer.as_ref().map(|it| (it.id.clone(), it.digest.clone()));
     let differences = [
@@ -131,7 +133,7 @@ pub(super) fn flow_difference(a: &Flow, b: &Flow) -> Option<&'static str> {
     differences.into_iter().find_map(|(differs, what)| differs.then_some(what))
 }
 
-/// The first difference between two catalogs.
+/// Names the first difference between two catalogs.
 pub(super) fn catalog_difference(a: &Catalog, b: &Catalog) -> Option<&'static str> {
     if a.document != b.document { Some("document") } else { (a.forget != b.forget).then_some("desired state") }
 }

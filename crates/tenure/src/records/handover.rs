@@ -1,4 +1,4 @@
-//! What a holder writes: handing a flow over, letting it go, recording that it has stopped.
+//! Transactions made by a flow's holder: handing the flow over, releasing it, and recording that it has stopped.
 
 use tenure_core::{
     checkpoint::Checkpoint,
@@ -10,16 +10,17 @@ use tenure_store::{Guard, Key, Txn};
 
 use super::{as_seen, encode, keys, store_revision};
 
-/// Everything a holder's write stands on: its own session, and the assignment unchanged since the
-/// order was written (both were written by one commit, so they share its revision).
+/// Starts a transaction with the guards that every write by a holder needs: its session is still live, and the
+/// assignment has not changed since the inbox order was written. One commit writes both the assignment and the order,
+/// so they have the same revision.
 fn standing_on(flow: &FlowId, node: &NodeName, session: SessionId, order: Revision) -> Txn {
     Txn::new()
         .guard(Guard::Unchanged(keys::assignment(flow), store_revision(order)))
         .guard(Guard::CreatedAt(keys::node(node), tenure_store::Revision(session.0)))
 }
 
-/// Gives the flow to the node that its order names, with the next epoch, in one commit. None if
-/// the order names nobody.
+/// Hands the flow over to the node named in its inbox order, with the next epoch, in a single commit. Returns `None` if
+/// the order does not name a target node.
 pub fn hand_over(flow: &FlowId, order: &InboxOrder, revision: Revision, fenced_before: FencedBefore) -> Option<Txn> {
     let mine = order.assignment.released(fenced_before);
     let Phase::Leaving { to, to_session, why } = &order.assignment.phase else { return None };
@@ -34,7 +35,7 @@ pub fn hand_over(flow: &FlowId, order: &InboxOrder, revision: Revision, fenced_b
     )
 }
 
-/// The key whose guard fails when the next holder's session is gone.
+/// Returns the key of the handover target's node record. The guard on this key fails if the target's session has ended.
 pub fn target_key(order: &InboxOrder) -> Option<Key> {
     match &order.assignment.phase {
         Phase::Leaving { to, .. } => Some(keys::node(to)),
@@ -42,7 +43,7 @@ pub fn target_key(order: &InboxOrder) -> Option<Key> {
     }
 }
 
-/// Lets the flow go, and says what was over by then.
+/// Releases the flow, and records in `fenced_before` which earlier writers are known to be fenced.
 pub fn release(flow: &FlowId, order: &InboxOrder, revision: Revision, fenced_before: FencedBefore) -> Txn {
     let mine = &order.assignment;
     standing_on(flow, &mine.node, mine.session, revision)
@@ -50,7 +51,8 @@ pub fn release(flow: &FlowId, order: &InboxOrder, revision: Revision, fenced_bef
         .delete(keys::order(&mine.node, flow))
 }
 
-/// Ends the flow because its feed is complete, if it is still the flow that the holder ran.
+/// Terminates the flow because its feed is complete, provided that the flow record is still the one that the holder
+/// ran.
 pub fn complete(flow: &FlowId, order: &InboxOrder, revision: Revision) -> Txn {
     let mine = &order.assignment;
     standing_on(flow, &mine.node, mine.session, revision)
@@ -58,12 +60,12 @@ pub fn complete(flow: &FlowId, order: &InboxOrder, revision: Revision) -> Txn {
         .put(keys::flow(flow), encode(&order.flow.completed()))
 }
 
-/// Writes a checkpoint over the one that was seen.
+/// Writes a checkpoint, provided that the stored one is still at revision `seen`.
 pub fn checkpoint(flow: &FlowId, seen: Option<Revision>, checkpoint: &Checkpoint) -> Txn {
     Txn::new().guard(as_seen(keys::checkpoint(flow), seen)).put(keys::checkpoint(flow), encode(checkpoint))
 }
 
-/// Writes down what is over of the flow's past.
+/// Records in the assignment which of the flow's earlier writers are known to be fenced.
 pub fn note(flow: &FlowId, order: &InboxOrder, revision: Revision, fenced_before: FencedBefore) -> Txn {
     let assignment = Assignment { fenced_before, ..order.assignment.clone() };
     let order = InboxOrder { assignment, flow: order.flow.clone() };
@@ -73,8 +75,8 @@ pub fn note(flow: &FlowId, order: &InboxOrder, revision: Revision, fenced_before
         .put(keys::order(&mine.node, flow), encode(&order))
 }
 
-/// Lets the flow go and records that it has stopped: nothing at or below `token` enters its sink
-/// any more, unless that was `forced`.
+/// Releases the flow and writes its stop record. From then on the sink accepts no write with a fencing token at or
+/// below `token`, unless the stop was `forced`.
 pub fn conclude(
     flow: &FlowId,
     order: &InboxOrder,
@@ -85,7 +87,8 @@ pub fn conclude(
 ) -> Txn {
     let verdict = StopRecord { outcome, generation: order.assignment.generation, token, forced };
     let mine = &order.assignment;
-    // The fence of every form was raised above everybody, or somebody did not insist.
+    // An unforced stop has raised the fence in every current and former sink above all earlier writers. A forced stop
+    // gives no such guarantee.
     let fenced_before =
         if forced { mine.lost().fenced_before } else { FencedBefore { before: mine.generation, alone: true } };
     release(flow, order, revision, fenced_before).put(keys::verdict(flow), encode(&verdict))

@@ -24,14 +24,14 @@ use super::{
 };
 use crate::api::views::{ExportView, ExportedRecord};
 
-/// Replaces a secret that the export's keys do not open. No key opens this one either.
+/// Placeholder for a secret that the export's keys cannot decrypt. No key can decrypt the placeholder either.
 const LOST_SECRET: &str = "lost";
 
 /// The decoded records of an export, in their portable form.
 pub struct ImportRecords {
-    /// The catalogs.
+    /// The exported catalogs, by name.
     pub catalogs: BTreeMap<CatalogName, Catalog>,
-    /// The flows.
+    /// The exported flows, by ID.
     pub flows: BTreeMap<FlowId, Flow>,
     checkpoints: BTreeMap<FlowId, Checkpoint>,
     syncs: BTreeMap<CatalogName, CatalogSync>,
@@ -48,13 +48,13 @@ pub enum ImportStage {
     Syncs,
 }
 
-/// What importing one record does.
+/// The action needed to import one record.
 pub enum ImportAction {
     /// The record does not exist, and this commit creates it.
     Create(Txn),
     /// There is nothing to write.
     Keep,
-    /// The record exists, and this part of it differs.
+    /// The record already exists and differs from the imported one. The string names the part that differs.
     Conflict(&'static str),
 }
 
@@ -84,14 +84,14 @@ impl ImportRecords {
         Ok(ImportRecords { catalogs, flows, checkpoints, syncs })
     }
 
-    /// True if a document has such a secret.
+    /// Returns whether any document contains a secret that matches the predicate.
     pub fn has_secret(&self, is_such: impl Fn(&Secret) -> bool) -> bool {
         self.catalogs.values().any(|it| it.document.has_secret(&is_such))
             || self.flows.values().any(|it| it.has_secret(&is_such))
     }
 
-    /// Opens the secrets with the export's keys. A secret that these do not open is discarded: otherwise the target's own
-    /// keys might open it later, for a document that was never checked against a signature.
+    /// Decrypts the secrets with the export's keys. A secret that they cannot decrypt is discarded. Otherwise the
+    /// target cluster's own keys might decrypt it later, for a document whose signature was never checked.
     pub fn open(&mut self, keyring: Option<&Keyring>) {
         fn open(document: &mut impl HasSecrets, keyring: Option<&Keyring>) {
             keyring.iter().for_each(|keyring| keyring.open(document));
@@ -105,13 +105,13 @@ impl ImportRecords {
         self.flows.values_mut().for_each(|it| open(it, keyring));
     }
 
-    /// Seals the secrets with the target's keys.
+    /// Seals the secrets with the target cluster's keys.
     pub fn seal(&mut self, keyring: &Keyring) {
         self.catalogs.values_mut().for_each(|it| keyring.seal(&mut it.document));
         self.flows.values_mut().for_each(|it| keyring.seal(it));
     }
 
-    /// The prefixes to read before planning a stage; none if the stage has no records.
+    /// Returns the key prefixes to read before planning a stage, or `None` if the stage has no records.
     pub fn prefixes(&self, stage: ImportStage) -> Option<Vec<Key>> {
         let mut prefixes: Vec<Key> = match stage {
             ImportStage::Catalogs => self.catalogs.keys().map(keys::catalog).collect(),
@@ -124,7 +124,7 @@ impl ImportRecords {
         })
     }
 
-    /// The action for each record of a stage, by name, given a snapshot of [`ImportRecords::prefixes`].
+    /// Returns the name and action for each record of a stage, given a snapshot of [`ImportRecords::prefixes`].
     ///
     /// # Errors
     /// A record in the store cannot be read.
@@ -144,7 +144,7 @@ impl ImportRecords {
     }
 }
 
-/// The name of the first record with sealed secrets that the keyring has not signed as it is now.
+/// Returns the name of the first record that contains sealed secrets but has no valid signature from `keyring`.
 pub fn first_unsigned<'e>(export: &'e ExportView, keyring: &Keyring) -> Option<&'e str> {
     let is_signed = |it: &ExportedRecord| {
         let signed = export::signed_bytes(&it.record).zip(it.signature.as_deref());
@@ -211,7 +211,8 @@ fn plan_flow(
     Ok(ImportAction::Create(txn))
 }
 
-/// An existing sync record is kept: the reconciler changes it all the time.
+/// Plans the import of a sync record. An existing one is kept and is never a conflict, because the reconciler changes
+/// it constantly.
 fn plan_sync(target: &Snapshot, name: &CatalogName, sync: &CatalogSync) -> ImportAction {
     let key = keys::sync(name);
     match (entry(target, &keys::catalog(name)), entry(target, &key)) {

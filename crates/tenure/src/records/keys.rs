@@ -1,4 +1,4 @@
-//! Where each kind of record lives.
+//! The store key of each kind of record.
 
 use tenure_core::{
     id::{CatalogName, FlowId, NodeName},
@@ -6,29 +6,29 @@ use tenure_core::{
 };
 use tenure_store::Key;
 
-/// All flows.
+/// Key prefix of flow records.
 pub const FLOWS: &str = "flow/";
-/// All nodes.
+/// Key prefix of node records.
 pub const NODES: &str = "node/";
-/// All cordons.
+/// Key prefix of cordon records.
 pub const CORDONS: &str = "cordon/";
-/// All assignments.
+/// Key prefix of assignments.
 pub const ASSIGNMENTS: &str = "assign/";
-/// All verdicts.
+/// Key prefix of stop records.
 pub const VERDICTS: &str = "verdict/";
-/// The coordinator's office.
+/// Key of the record that names the current coordinator.
 pub const OFFICE: &str = "office";
-/// The cluster's own facts.
+/// Key of the cluster record, which holds the cluster's ID and lineage.
 pub const CLUSTER: &str = "cluster";
-/// All catalogs.
+/// Key prefix of catalog records.
 pub const CATALOGS: &str = "catalog/";
-/// What is remembered of each.
+/// Key prefix of sync records, which hold the reconciler's state for each catalog.
 pub const SYNCS: &str = "sync/";
-/// The keys of sealed secrets.
+/// Key of the record that holds the encryption keys for sealed secrets.
 pub const SEALING: &str = "sealing";
-/// All checkpoints.
+/// Key prefix of checkpoints.
 pub const CHECKPOINTS: &str = "checkpoint/";
-/// The markers of all losses of the store's database.
+/// Key prefix of the markers that record data loss in the store's database.
 pub const LOSSES: &str = "loss/";
 
 /// The key of a flow's record.
@@ -51,17 +51,17 @@ pub fn assignment(id: &FlowId) -> Key {
     format!("{ASSIGNMENTS}{id}").into()
 }
 
-/// The key of a flow's verdict.
+/// The key of a flow's stop record.
 pub fn verdict(id: &FlowId) -> Key {
     format!("{VERDICTS}{id}").into()
 }
 
-/// A node's inbox: the prefix of its orders.
+/// The key prefix of a node's inbox, which holds one order for each flow assigned to the node.
 pub fn inbox(node: &NodeName) -> Key {
     format!("inbox/{node}/").into()
 }
 
-/// The key of one order.
+/// The key of the order for one flow in a node's inbox.
 pub fn order(node: &NodeName, id: &FlowId) -> Key {
     format!("inbox/{node}/{id}").into()
 }
@@ -71,22 +71,23 @@ pub fn catalog(name: &CatalogName) -> Key {
     format!("{CATALOGS}{name}").into()
 }
 
-/// The key of what is remembered of a catalog.
+/// The key of a catalog's sync record.
 pub fn sync(name: &CatalogName) -> Key {
     format!("{SYNCS}{name}").into()
 }
 
-/// The key of a flow's checkpoint. It is no prefix of another flow's.
+/// The key of a flow's checkpoint. The trailing slash keeps it from being a prefix of another flow's checkpoint key.
 pub fn checkpoint(id: &FlowId) -> Key {
     format!("{CHECKPOINTS}{id}/").into()
 }
 
-/// The key of a loss's marker, given the cluster record from before that loss. Every recovery raises the lineage.
+/// The key of the marker for a data loss, given the cluster record from before the loss. The key is unique because
+/// every recovery raises the lineage.
 pub fn loss(before: &ClusterRecord) -> Key {
     format!("{LOSSES}{}/{}", before.id, before.lineage).into()
 }
 
-/// What a key names.
+/// The record that a store key refers to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum KeyKind {
     /// A flow's record.
@@ -97,23 +98,23 @@ pub enum KeyKind {
     Cordon(NodeName),
     /// A flow's assignment.
     Assignment(FlowId),
-    /// A flow's verdict.
+    /// A flow's stop record.
     Verdict(FlowId),
     /// An order in a node's inbox.
     Order(NodeName, FlowId),
-    /// The office.
+    /// The record that names the current coordinator.
     Office,
-    /// The cluster's facts.
+    /// The cluster record.
     Cluster,
     /// A catalog's record.
     Catalog(CatalogName),
-    /// What is remembered of a catalog.
+    /// A catalog's sync record.
     Sync(CatalogName),
-    /// The keys of sealed secrets.
+    /// The record that holds the encryption keys for sealed secrets.
     Sealing,
 }
 
-/// Reads a key; none if it is not one of ours.
+/// Parses a store key. Returns `None` if it does not match any `KeyKind`.
 pub fn parse(key: &str) -> Option<KeyKind> {
     if key == OFFICE {
         return Some(KeyKind::Office);

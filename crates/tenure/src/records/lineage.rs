@@ -1,33 +1,33 @@
-//! The cluster's lineage: the first number of each token that its coordinator gives out.
+//! The cluster's lineage, which is the first component of every fencing token that the coordinator issues.
 
 use tenure_core::record::ClusterRecord;
 use tenure_store::{Committed, Guard, Key, Store, Txn, Unavailable};
 
 use super::{decode, encode, keys};
 
-/// Sinks keep it as a signed number.
+/// Maximum lineage. Sinks store it as a signed 64-bit integer.
 const MAX: u64 = i64::MAX as u64;
 
-/// Writes the cluster's own facts, unless they are there: its random name, and the lineage that it begins with.
+/// Creates the cluster record, with the cluster's random ID and initial lineage, unless the record already exists.
 pub fn found(id: String, lineage: u64) -> Txn {
     let key: Key = keys::CLUSTER.into();
     Txn::new().guard(Guard::Absent(key.clone())).put(key, encode(&ClusterRecord { id, lineage, loss: None }))
 }
 
-/// Sees to it that every owner from now on has a greater lineage than that. To be called again if it
-/// fails.
+/// Raises the cluster's lineage above `lineage`, so that every future holder gets a greater one. The caller should
+/// retry on failure.
 ///
 /// # Errors
-/// The store does not answer, or there is no greater one.
+/// The store is unavailable, or `lineage` is already the maximum.
 pub async fn outgrow(store: &dyn Store, lineage: u64) -> Result<(), Unavailable> {
     let not_now = |why: &str| Unavailable { why: why.to_owned() };
     if lineage >= MAX {
-        return Err(not_now("the sink holds the greatest lineage that there is"));
+        return Err(not_now("the lineage in the sink is already the maximum possible value"));
     }
     loop {
         let snapshot = store.read(vec![keys::CLUSTER.into()]).await?;
         let entry = snapshot.entries.into_iter().find(|entry| &*entry.key == keys::CLUSTER);
-        let entry = entry.ok_or_else(|| not_now("the cluster has not been founded yet"))?;
+        let entry = entry.ok_or_else(|| not_now("the cluster has not been bootstrapped yet"))?;
         let cluster: ClusterRecord = decode(&entry.value).map_err(|error| not_now(&error.to_string()))?;
         if cluster.lineage > lineage {
             return Ok(());
@@ -36,7 +36,7 @@ pub async fn outgrow(store: &dyn Store, lineage: u64) -> Result<(), Unavailable>
         let txn = Txn::new().guard(Guard::Unchanged(entry.key.clone(), entry.modified));
         match store.commit(txn.put(entry.key, encode(&raised))).await {
             Committed::Done(_) => return Ok(()),
-            // Somebody else was as quick.
+            // Another node changed the record concurrently, so read it again.
             Committed::Refused(_) => (),
             Committed::Unavailable(unavailable) => return Err(unavailable),
             Committed::Unknown(why) => return Err(Unavailable { why }),

@@ -1,8 +1,9 @@
-//! The record of flows and catalogs that the store's database has lost.
+//! Records which flows and catalogs the store's database has lost.
 //!
-//! Every server that was running compares its own copy with what is left. The total that operators see is in the cluster
-//! record. A *marker*, one for each loss, says what has been counted and whether a write-back is under way. It outlives
-//! the acknowledgement, so a slow server neither reports the loss again nor writes back flows that were removed since.
+//! Every server that was running compares its own copy of the records with what is left in the store. The total that
+//! operators see is in the cluster record. One *marker* per loss records what has been counted and whether the lost
+//! records are being written back. The marker is kept after an operator acknowledges the loss, so that a slow server
+//! neither reports the loss again nor writes back flows that have been removed since.
 
 use serde::{Deserialize, Serialize};
 use tenure_core::record::{ClusterRecord, Loss};
@@ -17,26 +18,26 @@ use super::{
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Marker {
-    /// The latest change of a flow or catalog in the copies that were compared.
+    /// Revision of the latest change to a flow or catalog in the server copies compared so far.
     revision: u64,
     flows: u64,
     catalogs: u64,
-    /// The store was emptied completely.
+    /// Whether the store lost all of its data.
     is_emptied: bool,
     is_restoring: bool,
-    /// The total includes an earlier loss that was neither restored nor acknowledged.
+    /// Whether the total includes an earlier loss that was neither restored nor acknowledged.
     follows_unrestored: bool,
 }
 
-/// What a server has to do about a loss.
+/// The actions that a server must take after the store has lost data.
 pub struct LossPlan {
-    /// The commit that records it; none if another server has already done that.
+    /// The transaction that records the loss, or `None` if another server has already recorded it.
     pub txn: Option<Txn>,
     /// How many flows are missing or differ.
     pub flows: u64,
     /// How many catalogs are missing or differ.
     pub catalogs: u64,
-    /// The store was emptied, and no server has finished writing the records back.
+    /// Whether the store lost all of its data and no server has finished writing the records back.
     pub needs_write_back: bool,
 }
 
@@ -63,18 +64,18 @@ pub fn plan(before: &Snapshot, now: &Snapshot) -> Result<LossPlan, Undecodable> 
         });
     }
     let is_same_cluster = cluster.id == former.id;
-    // An unacknowledged loss was in the cluster record, which has been lost, too.
+    // If the old cluster record was lost too, carry over any unacknowledged loss that it held.
     let total = cluster.loss.or(former.loss.filter(|_| !is_same_cluster && seen.is_none()));
     let seen = seen.unwrap_or_else(|| Marker {
-        // Recovery creates a cluster record, above all former revisions, only if none was left. Any flows that exist then
-        // were applied after the loss.
+        // Recovery creates a new cluster record, at a revision above all earlier ones, only if the old record is gone.
+        // Any flows that exist in that case were applied after the loss.
         is_emptied: !is_same_cluster && (stored.created > before.at || documents(now).next().is_none()),
         follows_unrestored: total.is_some_and(|loss| !loss.is_restored),
         ..Marker::default()
     });
     let count = |prefix: &str| {
         let lost = under(before, prefix).filter(|it| seen.is_emptied || !survives(it, before, now));
-        // Their removal was lost.
+        // These records have reappeared because their deletion was lost.
         let revived = under(now, prefix).filter(|it| it.created <= before.at && entry(before, &it.key).is_none());
         (lost.count() + revived.filter(|_| is_same_cluster).count()) as u64
     };
@@ -93,14 +94,15 @@ pub fn plan(before: &Snapshot, now: &Snapshot) -> Result<LossPlan, Undecodable> 
     Ok(LossPlan { txn: Some(txn), flows, catalogs, needs_write_back: is_restoring })
 }
 
-/// The commits that write back what an import leaves out: the cordons, and the keys as they were wrapped for each secret.
-/// Each may be refused, because the record exists.
+/// Returns the transactions that write back the records that an import omits: the cordons, and the sealing keys as they
+/// were wrapped for each cluster secret. Each transaction is rejected if its record already exists.
 pub fn put_back(before: &Snapshot) -> Vec<Txn> {
     let put = |it: &Entry| Txn::new().guard(Guard::Absent(it.key.clone())).put(it.key.clone(), it.value.clone());
     under(before, keys::CORDONS).chain(entry(before, keys::SEALING)).map(put).collect()
 }
 
-/// The commit that ends a write-back; none if another server has ended it. `now` has the cluster record and the markers.
+/// Returns the transaction that marks a write-back as finished, or `None` if another server has already done so. `now`
+/// must contain the cluster record and the markers.
 ///
 /// # Errors
 /// A cluster record or the marker is unreadable.
@@ -113,7 +115,7 @@ pub fn finish(before: &Snapshot, now: &Snapshot, is_complete: bool) -> Result<Op
     Ok(Some(put_loss(put_marker(now, key, &Marker { is_restoring: false, ..marker }), stored, cluster, loss)))
 }
 
-/// The commit that clears the loss from the cluster record; none if it has none.
+/// Returns the transaction that clears the loss from the cluster record, or `None` if no loss is recorded.
 ///
 /// # Errors
 /// The cluster record is missing or unreadable.
@@ -136,7 +138,8 @@ fn documents(snapshot: &Snapshot) -> impl Iterator<Item = &Entry> {
     under(snapshot, keys::CATALOGS).chain(under(snapshot, keys::FLOWS))
 }
 
-/// True if a flow or catalog is still as it was. Recovery rewrites flow records, so their bytes may differ.
+/// Returns whether a flow or catalog is unchanged after the loss. Recovery rewrites flow records, so their bytes may
+/// differ even then.
 fn survives(former: &Entry, before: &Snapshot, now: &Snapshot) -> bool {
     let Some(current) = entry(now, &former.key) else { return false };
     let is_same = || {

@@ -1,21 +1,22 @@
-//! The only writer of records: each kind's key and bytes, and the transactions that Tenure makes of
-//! them. Nothing here decides; guards are taken from what a machine has seen.
+//! The only code that writes records to the store. It defines the key and encoding of each kind of record, and builds
+//! the transactions that change them. This module makes no decisions: the guards come from the state that a state
+//! machine has seen.
 //!
 //! | key | record | written by |
 //! | --- | --- | --- |
-//! | `flow/ID` | [`Flow`](tenure_core::record::Flow) | people, through the API, its catalog or its control plane; its holder completes it; the coordinator forgets it |
+//! | `flow/ID` | [`Flow`](tenure_core::record::Flow) | users through the API, its catalog or its control plane; the holder marks it complete; the coordinator deletes it |
 //! | `node/NAME` | [`Node`](tenure_core::record::Node), tied to the node's lease | the node |
-//! | `cordon/NAME` | [`Cordon`](tenure_core::record::Cordon) | people |
-//! | `office` | the coordinator's name, tied to its lease | the server that wins it |
-//! | `assign/ID` | [`Assignment`](tenure_core::record::Assignment) | the coordinator; the holder hands over and lets go |
-//! | `inbox/NAME/ID` | [`InboxOrder`](tenure_core::record::InboxOrder) | in the same commit as the assignment |
-//! | `verdict/ID` | [`StopRecord`](tenure_core::record::StopRecord) | the holder, or the coordinator where nobody holds |
+//! | `cordon/NAME` | [`Cordon`](tenure_core::record::Cordon) | operators |
+//! | `office` | the coordinator's name, tied to its lease | the server that wins the election |
+//! | `assign/ID` | [`Assignment`](tenure_core::record::Assignment) | the coordinator; the holder, to hand over or release the flow |
+//! | `inbox/NAME/ID` | [`InboxOrder`](tenure_core::record::InboxOrder) | the same commit that writes the assignment |
+//! | `verdict/ID` | [`StopRecord`](tenure_core::record::StopRecord) | the holder, or the coordinator if the flow has no holder |
 //! | `checkpoint/ID/` | [`Checkpoint`](tenure_core::checkpoint::Checkpoint) | the holder of a flow with an `http` sink |
-//! | `cluster` | [`ClusterRecord`](tenure_core::record::ClusterRecord) | once, at bootstrap; the server that raises its lineage, or records or clears a loss |
-//! | `loss/CLUSTER/LINEAGE` | a marker (see [`losses`]) | the servers that notice a loss in the store's database |
-//! | `catalog/NAME` | [`Catalog`](tenure_core::catalog::Catalog) | people |
-//! | `sync/NAME` | [`CatalogSync`](tenure_core::catalog::CatalogSync) | its reader; people who approve, or ask for a read |
-//! | `sealing` | [`SealingRecord`](tenure_core::record::SealingRecord) | the server that seals first; servers whose secret changes |
+//! | `cluster` | [`ClusterRecord`](tenure_core::record::ClusterRecord) | created at bootstrap; updated by the server that raises the lineage, or records or clears a loss |
+//! | `loss/CLUSTER/LINEAGE` | a marker (see [`losses`]) | the servers that detect data loss in the store's database |
+//! | `catalog/NAME` | [`Catalog`](tenure_core::catalog::Catalog) | users |
+//! | `sync/NAME` | [`CatalogSync`](tenure_core::catalog::CatalogSync) | the catalog reconciler; users who approve a change or request a read |
+//! | `sealing` | [`SealingRecord`](tenure_core::record::SealingRecord) | the first server to seal a secret; servers whose cluster secret changes |
 
 mod bytes;
 pub mod catalogs;
@@ -41,17 +42,17 @@ pub use keys::KeyKind;
 use tenure_core::id;
 use tenure_store::{Guard, Key, Revision, Txn};
 
-/// The machines' revision and the store's are the same number.
+/// Converts the core crate's revision type to the store's. The number is the same.
 pub fn store_revision(revision: id::Revision) -> Revision {
     Revision(revision.0)
 }
 
-/// The machines' revision and the store's are the same number.
+/// Converts the store's revision type to the core crate's. The number is the same.
 pub fn core_revision(revision: Revision) -> id::Revision {
     id::Revision(revision.0)
 }
 
-/// Holds while the key is at the revision that was seen, or absent as it was.
+/// Returns a guard that holds while the key is still at revision `seen`, or still absent if `seen` is `None`.
 fn as_seen(key: Key, seen: Option<id::Revision>) -> Guard {
     match seen {
         None => Guard::Absent(key),
@@ -59,7 +60,7 @@ fn as_seen(key: Key, seen: Option<id::Revision>) -> Guard {
     }
 }
 
-/// Adds everything of `more` to `all`; a guard that both carry is judged once.
+/// Appends the guards and operations of `more` to `all`, skipping duplicate guards.
 pub fn join(all: &mut Txn, more: &Txn) {
     for guard in &more.guards {
         if !all.guards.contains(guard) {

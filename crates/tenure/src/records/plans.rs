@@ -1,5 +1,5 @@
-//! What the coordinator writes, as transactions: guarded by its office and by every fact that a
-//! write stands on.
+//! Builds the coordinator's transactions. Each is guarded by the coordinator's leadership and by every precondition of
+//! its writes.
 
 use tenure_core::{
     cluster_state::CoordinatorRecord,
@@ -11,7 +11,7 @@ use tenure_store::{Committed, Guard, LeaseId, Revision, Txn};
 
 use super::{KeyKind, core_revision, encode, join, keys, store_revision};
 
-/// Asks for a vacant office, for as long as the session's lease lives.
+/// Claims coordinator leadership if no server holds it. The leadership lasts as long as the session's lease.
 pub fn campaign(me: &NodeName, session: SessionId, lease: LeaseId) -> Txn {
     Txn::new()
         .guard(Guard::Absent(keys::OFFICE.into()))
@@ -19,7 +19,7 @@ pub fn campaign(me: &NodeName, session: SessionId, lease: LeaseId) -> Txn {
         .put_leased(keys::OFFICE, encode(&CoordinatorRecord { node: me.clone(), session }), lease)
 }
 
-/// Gives the office up.
+/// Gives up coordinator leadership.
 pub fn resign(office: &Office) -> Txn {
     Txn::new().guard(in_office(office)).delete(keys::OFFICE)
 }
@@ -28,8 +28,8 @@ pub(super) fn in_office(office: &Office) -> Guard {
     Guard::CreatedAt(keys::OFFICE.into(), store_revision(office.created()))
 }
 
-/// These writes as commits, to be made in this order: one, unless their documents are so large that
-/// they do not fit into one. A plan is sound in any prefix, so cutting it changes nothing.
+/// Packs the writes into transactions, which must be committed in order. There is only one, unless the flow documents
+/// are too large to fit. Every prefix of a plan is valid on its own, so splitting it is safe.
 pub fn commits(office: &Office, writes: &[Write]) -> Vec<Txn> {
     let mut commits = vec![Txn::new().guard(in_office(office))];
     for write in writes {
@@ -83,13 +83,13 @@ fn put(txn: Txn, write: &Write) -> Txn {
                 None => txn,
             }
         }
-        // The verdict stays, as the assignment does: a request that waits for the flow to be gone reads there
-        // whether a sink's word was insisted on.
+        // The stop record is kept, like the assignment. A request that is waiting for the removal reads it to find out
+        // whether the stop was forced.
         RecordChange::Forget => txn.delete(keys::flow(id)).delete(keys::checkpoint(id)),
     }
 }
 
-/// How a commit ended, in the coordinator's words.
+/// Converts the outcome of a commit into the result type of the coordinator state machine.
 pub fn answer(committed: Committed) -> BatchResult {
     match committed {
         Committed::Done(at) => BatchResult::Done(core_revision(at)),

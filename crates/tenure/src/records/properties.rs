@@ -1,4 +1,4 @@
-//! Keys and records: what is written is what is read, and half of it is nothing.
+//! Property tests for keys and records: they survive a round trip, and a truncated record is rejected.
 
 use std::fmt::Debug;
 
@@ -94,7 +94,7 @@ prop_compose! {
     }
 }
 
-/// What is written is read as it was; what is cut short, or of another version, is refused.
+/// Checks that a record survives a round trip, and that truncated bytes or another format version are rejected.
 fn survives<T>(record: &T, cut: Index) -> Result<(), TestCaseError>
 where
     T: Serialize + DeserializeOwned + PartialEq + Debug,

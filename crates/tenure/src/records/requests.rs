@@ -1,5 +1,5 @@
-//! What people write: flows and cordons. Each function turns what is there and what is asked into
-//! what shall be there; committing it, guarded, is the caller's.
+//! Turns user requests into changes to flow and cordon records. Each function computes the new record from the existing
+//! record and the request. The caller commits the result with the appropriate guards.
 
 use std::sync::Arc;
 
@@ -14,26 +14,27 @@ use tenure_store::{Txn, VALUE_MAX, state::RESTORE_PACE};
 use super::{encode, keys};
 use crate::api::backend::{ApplyEffect, FlowChange, Refusal};
 
-/// The longest flow record, in bytes: its order, which carries the assignment, too, fits one value.
+/// Maximum size of a flow record, in bytes. It leaves room for the inbox order, which contains both the flow and its
+/// assignment, to fit in one store value.
 const RECORD_MAX: usize = VALUE_MAX - 16 * 1024;
 
-/// A flow record as it was seen.
+/// A flow record as read from the store, together with the state of its stop.
 #[derive(Clone, Copy, Debug)]
 pub struct FlowAsRead<'a> {
-    /// What it says.
+    /// The flow record.
     pub flow: &'a Flow,
-    /// When it was written.
+    /// The revision at which the record was last written.
     pub at: Revision,
-    /// Nothing of the flow enters any sink: it is to be stopped, and a verdict says that it has.
+    /// Whether the flow can no longer write to any sink: a stop was requested, and an unforced stop record confirms it.
     pub at_rest: bool,
-    /// The stop that is asked for was answered without a sink's word.
+    /// Whether the requested stop was completed by force, without the sink's confirmation.
     pub forced: bool,
-    /// What is over of the flow's past, as far as the store knows.
+    /// The earlier writers of the flow that are known to be fenced, according to its assignment.
     pub fenced_before: FencedBefore,
 }
 
 impl<'a> FlowAsRead<'a> {
-    /// A flow record of that revision, the verdict on the flow, and who has it.
+    /// Combines a flow record at revision `at` with the flow's stop record and assignment.
     pub fn new(flow: &'a Flow, at: Revision, verdict: Option<&StopRecord>, has: Option<&Assignment>) -> FlowAsRead<'a> {
         let answer = verdict.filter(|_| flow.desired.outcome().is_some_and(|outcome| answers(verdict, outcome, at)));
         let forced = answer.is_some_and(|verdict| verdict.forced);
@@ -46,15 +47,15 @@ impl<'a> FlowAsRead<'a> {
         }
     }
 
-    /// The same, by a cluster state. A verdict that it does not show yet is no loss, because the less is taken for
-    /// settled.
+    /// Like `new`, but takes the stop record and assignment from a cluster state. It is safe if the state does not
+    /// contain the stop record yet, because the flow is then assumed not to have stopped.
     pub fn within(state: &ClusterState, id: &FlowId, there: &'a Stored<Arc<Flow>>) -> FlowAsRead<'a> {
         let verdict = state.stop_records.get(id).map(|verdict| &verdict.value);
         FlowAsRead::new(&there.value, there.modified, verdict, state.assignments.get(id).map(|a| &*a.value))
     }
 }
 
-/// What applying a document to what is there would write; none if it is the same already.
+/// Returns the effect of applying a document and the flow record to write, or `None` if the document is unchanged.
 pub fn applied(seen: Option<FlowAsRead<'_>>, document: &Document) -> Result<Option<(ApplyEffect, Flow)>, Refusal> {
     let Some(seen @ FlowAsRead { flow: there, at_rest, .. }) = seen else {
         return Ok(Some((ApplyEffect::Created, Flow::new(document.clone()))));
@@ -63,7 +64,10 @@ pub fn applied(seen: Option<FlowAsRead<'_>>, document: &Document) -> Result<Opti
         return Err(Refusal::Transfer);
     }
     if there.forget {
-        return Err(Refusal::NotNow(format!("{} is being removed; apply it again when it is gone", document.id)));
+        return Err(Refusal::NotNow(format!(
+            "{} is being removed; apply it again once the removal has finished",
+            document.id
+        )));
     }
     if there.document == *document {
         return Ok(None);
@@ -72,15 +76,15 @@ pub fn applied(seen: Option<FlowAsRead<'_>>, document: &Document) -> Result<Opti
     let flow = Flow { document: document.clone(), former_documents, requested_node: None, ..there.clone() };
     if encode(&flow).len() > RECORD_MAX {
         return Err(Refusal::NotNow(format!(
-            "{} and what it was before its sink was changed take more than {RECORD_MAX} bytes together; suspend and \
-             resume it first",
+            "the document of {} and the earlier versions kept since its sink changed exceed {RECORD_MAX} \
+             bytes in total; suspend and resume it first",
             document.id
         )));
     }
     Ok(Some((ApplyEffect::Updated, flow)))
 }
 
-/// What a holder may still be acting by, once the document is `next`.
+/// Returns the earlier documents that a holder may still be running once the flow's document changes to `next`.
 fn former_documents(seen: FlowAsRead<'_>, next: &Document) -> Result<Vec<FormerDocument>, Refusal> {
     let FlowAsRead { flow: there, at, fenced_before, .. } = seen;
     let mut former_documents = there.former_documents.clone();
@@ -90,31 +94,31 @@ fn former_documents(seen: FlowAsRead<'_>, next: &Document) -> Result<Vec<FormerD
     former_documents.retain(|form| !acts_alike(&form.document, next));
     if former_documents.len() > FORMER_DOCUMENTS_MAX {
         return Err(Refusal::NotNow(format!(
-            "the sink of {} was changed {FORMER_DOCUMENTS_MAX} times since it last stopped, and each has to be fenced off when it \
-             stops; suspend and resume it first",
+            "the sink of {} has been changed {FORMER_DOCUMENTS_MAX} times since the flow last stopped, and \
+             every one of those sinks must be fenced at the next stop; suspend and resume it first",
             next.id
         )));
     }
     Ok(former_documents)
 }
 
-/// True if a holder that goes by the one document can do nothing that one which goes by the other
-/// could not, as far as a stop is concerned.
+/// Returns whether two documents are equivalent for the purpose of stopping the flow: they use the same sink database
+/// and behave the same when the lease is lost.
 fn acts_alike(a: &Document, b: &Document) -> bool {
     a.sink.database() == b.sink.database() && stops_on_lease_loss(a) == stops_on_lease_loss(b)
 }
 
-/// Above every origin that a sink may have seen. Revisions only rise, but a new store counts from the
-/// beginning, and finds the sinks as a lost one has left them: there the lineage, which was a wall clock's,
-/// is what rises.
+/// Returns an origin greater than any that a sink may have seen. Revisions only increase within one store, but a
+/// replacement store counts from zero again while the sinks keep their old values. The lineage comes from the wall
+/// clock, so it keeps the origin increasing in that case.
 fn fresh_origin(there: &Flow, lineage: u64, now: Revision) -> u64 {
     let bootstrap = lineage.saturating_mul(RESTORE_PACE);
     let now = if now.0 < bootstrap { bootstrap + now.0 } else { now.0 };
     now.max(there.origin + 1)
 }
 
-/// What a change of what is wanted would write; none if it is so already. `lineage` is the cluster's and
-/// `now` a revision of the cluster state.
+/// Returns the flow record to write for a requested change, or `None` if the change is already in effect. `lineage` is
+/// the cluster's lineage and `now` is a revision of the cluster state.
 pub fn changed(
     id: &FlowId,
     seen: FlowAsRead<'_>,
@@ -149,21 +153,23 @@ pub fn changed(
             }))
         }
         FlowChange::Restart { .. } | FlowChange::Move { .. } if there.desired != Desired::Run => {
-            not_now("is not meant to run; resume it first")
+            not_now("is suspended or terminated; resume it first")
         }
         FlowChange::Restart { from_start } => {
             let origin = if *from_start { fresh_origin(there, lineage, now) } else { there.origin };
             Ok(Some(Flow { restarts: there.restarts + 1, origin, requested_node: None, ..there.clone() }))
         }
-        // A wish is part of one revision of the record, carried out or passed over with it: the same
-        // wish again is a new one. That the flow is there already is for the caller to see.
+        // A move request belongs to one revision of the record, and is carried out or skipped with that revision.
+        // Repeating the request therefore writes a new record. The caller checks whether the flow is already on the
+        // target node.
         FlowChange::Move { to } => Ok(Some(Flow { requested_node: Some(to.clone()), ..there.clone() })),
         FlowChange::Forget { force } if there.forget => Ok(stopped(seen, Desired::Terminated, *force)),
         FlowChange::Forget { force } => Ok(Some(forgotten(there, *force))),
     }
 }
 
-/// People move and restart a transfer's flow, and force a stop that is under way.
+/// Returns whether users may make this change to a transfer's flow. They may move it, restart it, and force a stop that
+/// is already in progress.
 fn leaves_the_transfer_alone(there: &Flow, change: &FlowChange) -> bool {
     matches!(
         (change, there.desired),
@@ -173,19 +179,19 @@ fn leaves_the_transfer_alone(there: &Flow, change: &FlowChange) -> bool {
     )
 }
 
-/// The record of a flow that is to be removed. There is no asking once more when it is gone, so an earlier force does
-/// not count.
+/// Returns the record of a flow that is marked for removal. An earlier `force` is not carried over, because the stop
+/// cannot be requested again once the flow is gone.
 pub fn forgotten(there: &Flow, force: bool) -> Flow {
     Flow { desired: Desired::Terminated, forget: true, force, requested_node: None, ..there.clone() }
 }
 
-/// True while a stop is under way that was asked for with force.
+/// Returns whether a forced stop is in progress.
 fn is_being_forced(seen: FlowAsRead<'_>) -> bool {
     seen.flow.force && seen.flow.desired != Desired::Run && !seen.forced
 }
 
-/// A stop that is under way keeps the force it was asked with. One that was answered by force does not
-/// answer a request that asks without.
+/// Returns the record to write for a stop request, or `None` if nothing changes. A forced stop that is still in
+/// progress stays forced. A stop that was completed by force does not satisfy a later request without `force`.
 fn stopped(seen: FlowAsRead<'_>, desired: Desired, force: bool) -> Option<Flow> {
     let there = seen.flow;
     let force = force || is_being_forced(seen);
@@ -193,17 +199,17 @@ fn stopped(seen: FlowAsRead<'_>, desired: Desired, force: bool) -> Option<Flow> 
     (!is_so).then(|| Flow { desired, force, requested_node: None, ..there.clone() })
 }
 
-/// Writes a flow record over the one that was seen.
+/// Writes a flow record, provided that the stored one is still at revision `seen`.
 pub fn put_flow(id: &FlowId, seen: Option<Revision>, flow: &Flow) -> Txn {
     as_seen(id, seen).put(keys::flow(id), encode(flow))
 }
 
-/// Stands on the flow record being as it was seen, and writes nothing.
+/// Returns a transaction that writes nothing and only checks that the flow record is still at revision `seen`.
 pub fn as_seen(id: &FlowId, seen: Option<Revision>) -> Txn {
     Txn::new().guard(super::as_seen(keys::flow(id), seen))
 }
 
-/// Writes what an operator says about a node.
+/// Sets or clears a node's cordon.
 pub fn put_cordon(node: &NodeName, cordon: Option<Cordon>) -> Txn {
     match cordon {
         Some(cordon) => Txn::new().put(keys::cordon(node), encode(&cordon)),
@@ -259,7 +265,7 @@ mod tests {
         assert_eq!(
             back.former_documents,
             [FormerDocument { document: flow(OTHER).document, until: Revision(7) }],
-            "each place once"
+            "each sink is listed once"
         );
 
         let suspended = change(&moved, &FlowChange::Suspend { force: false }).unwrap().unwrap();
@@ -306,7 +312,7 @@ mod tests {
         assert_eq!(change(&patient, &FlowChange::Suspend { force: false }), Ok(None));
         let forced = change(&patient, &FlowChange::Suspend { force: true }).unwrap().unwrap();
         assert!(forced.force);
-        assert_eq!(change(&forced, &FlowChange::Suspend { force: false }), Ok(None), "it was said already");
+        assert_eq!(change(&forced, &FlowChange::Suspend { force: false }), Ok(None), "the stop was already requested");
         assert!(change(&forced, &FlowChange::Terminate { force: false }).unwrap().unwrap().force);
         assert!(!change(&forced, &FlowChange::Forget { force: false }).unwrap().unwrap().force);
         assert!(!change(&forced, &FlowChange::Resume).unwrap().unwrap().force);
@@ -361,8 +367,8 @@ mod tests {
         assert_eq!((once.origin, once.restarts), (5, 1));
         let restarted = |lineage, now| fresh_origin(&flow(ONE), lineage, Revision(now));
         let [lost, rebuilt] = [restarted(1_000, 90_000), restarted(1_001, 3)];
-        assert!(rebuilt > lost, "a new store counts from the beginning");
-        // A restored one does not: it goes on from its clock, as its lineage does.
+        assert!(rebuilt > lost, "a new store counts revisions from zero");
+        // A restored store does not count from zero. Its revisions continue from the wall clock, like its lineage.
         let restored = restarted(2_000, 2_000 * RESTORE_PACE + 7);
         assert!(rebuilt < restored && restored < restarted(2_001, 3));
     }

@@ -1,11 +1,12 @@
-//! What has to be said in a store that goes on from a backup.
+//! The writes that prepare a store for use after it was restored from a backup.
 //!
-//! What was decided after the backup was taken is forgotten here, and may be acted upon elsewhere: a
-//! holder that nobody remembers may be writing. So nothing that the backup says about who has what, or
-//! about what has stopped, is believed: every flow has a lost holder, and every stop is carried out anew. Flow
-//! records are written anew for the same reason: a server that has not heard of the restore yet may know of a
-//! verdict about the record as it was, and must not answer a stop with it. A move that a person asked for and
-//! got is not asked for again thereby.
+//! Decisions made after the backup was taken are lost, but nodes may still be acting on them: a holder that the backup
+//! does not know about may be writing. The backup's assignments and stop records are therefore not trusted. Every flow
+//! is treated as having lost its holder, and every stop is carried out again.
+//!
+//! Flow records are rewritten for the same reason. A server that has not seen the restore yet may still have a stop
+//! record for the old revision of a flow, and must not use it to confirm a stop. Rewriting a record does not repeat a
+//! requested move that has already happened.
 
 use std::collections::BTreeMap;
 
@@ -18,10 +19,11 @@ use tenure_store::{Entry, Guard, Snapshot, Txn};
 
 use super::{KeyKind, Undecodable, core_revision, decode, encode, join, keys};
 
-/// The commits that make a restored store fit for its nodes, to be made in this order before the first
-/// of them is let in. `all` is everything in the store; `clock` is the wall clock in Unix seconds, and
-/// becomes the lineage unless that is beyond it already: every token that was ever given out must be
-/// below the next one.
+/// Returns the transactions that prepare a restored store. They must be committed in order, before any node connects.
+///
+/// `all` is the entire contents of the store. `clock` is the wall clock in Unix seconds. It becomes the new lineage,
+/// unless the old lineage has already reached it, because new fencing tokens must be greater than every token ever
+/// issued.
 ///
 /// # Errors
 /// A record cannot be read.
@@ -43,7 +45,7 @@ pub fn begin_again(all: &Snapshot, clock: u64) -> Result<Vec<Txn>, Undecodable> 
     Ok(together(parts))
 }
 
-/// If it is an assignment: whose, and which revision of the flow's record it heeds.
+/// If the entry is an assignment, returns its flow ID and the revision of the flow record that it is based on.
 fn heeded(entry: &Entry) -> Result<Option<(FlowId, Revision)>, Undecodable> {
     let Some(KeyKind::Assignment(flow)) = keys::parse(&entry.key) else { return Ok(None) };
     let assignment: Assignment = decode(&entry.value)?;
@@ -65,7 +67,7 @@ fn lost(entry: &Entry) -> Result<Txn, Undecodable> {
 
 fn anew(entry: &Entry, id: &FlowId, heeded: Option<Revision>) -> Result<Txn, Undecodable> {
     let flow: Flow = decode(&entry.value)?;
-    // A wish is as young as its record.
+    // A move request has the revision of its flow record. Keep it only if the assignment is older than that.
     let requested_node =
         flow.requested_node.filter(|_| heeded.is_none_or(|generation| generation < core_revision(entry.modified)));
     let txn = if heeded.is_some() { Txn::new() } else { never_mind_who(id) };
@@ -73,11 +75,12 @@ fn anew(entry: &Entry, id: &FlowId, heeded: Option<Revision>) -> Result<Txn, Und
     Ok(txn.put(entry.key.clone(), encode(&Flow { requested_node, ..flow })))
 }
 
-/// Nobody has the flow by the backup. Somebody may have got it since.
+/// Creates a released placeholder assignment for a flow that has none in the backup, because the flow may have been
+/// assigned after the backup was taken.
 fn never_mind_who(flow: &FlowId) -> Txn {
     let key = keys::assignment(flow);
     let nobody = Assignment {
-        node: NodeName::new("nobody").expect("a good name"),
+        node: NodeName::new("nobody").expect("`nobody` is a valid node name"),
         session: SessionId(0),
         token: Token::first(0, 0),
         purpose: Purpose::Run,
@@ -189,7 +192,7 @@ mod tests {
         let requested_node =
             |id: &FlowId| decode::<Flow>(&state.get(&keys::flow(id)).unwrap().value).unwrap().requested_node;
         assert_eq!(ids.map(requested_node), [None, Some(node.clone()), Some(node.clone())]);
-        // Nothing else of the record is lost.
+        // The rest of the record is preserved.
         assert_eq!(decode::<Flow>(&state.get(&keys::flow(&asked)).unwrap().value), Ok(flow(&asked, Some(&node))));
     }
 

@@ -1,4 +1,5 @@
-//! The record of the keys that seal secrets: the keyring, wrapped once for each `TENURE_SECRET` in use.
+//! The record that holds the encryption keys for sealed secrets. It contains the keyring, wrapped once for each
+//! `TENURE_SECRET` in use.
 
 use tenure_connect::keyring::{KeyBytes, Keyring};
 use tenure_core::{id::Revision, record::SealingRecord};
@@ -6,28 +7,30 @@ use tenure_store::Txn;
 
 use super::{as_seen, encode, keys};
 
-/// What a keyring "in clear" is wrapped under, so that there is one format.
+/// The all-zero key that wraps an unencrypted keyring, so that encrypted and unencrypted keyrings share one format.
 const NO_KEY: KeyBytes = [0; 32];
 
-/// What a node can wrap the keyring under.
+/// The keys with which a node can wrap (encrypt) the keyring.
 #[derive(Clone, PartialEq, Eq)]
 pub struct WrappingKeys {
-    /// One for each of its secrets.
+    /// One key for each of the node's cluster secrets.
     pub keys: Vec<KeyBytes>,
-    /// True if nodes without a secret may belong to the cluster.
+    /// Whether nodes without a cluster secret may belong to the cluster, so that an unencrypted copy of the keyring is
+    /// kept.
     pub in_clear: bool,
 }
 
 impl WrappingKeys {
-    /// Of a node without a secret.
+    /// The wrapping keys of a node that has no cluster secret.
     pub const NONE: WrappingKeys = WrappingKeys { keys: Vec::new(), in_clear: true };
 
-    /// The record that these keys open, and no others.
+    /// Returns a record that only these keys can decrypt.
     pub fn wrap(&self, keyring: &Keyring) -> SealingRecord {
         self.added_to(&SealingRecord { wrapped: Vec::new(), clear: Some(keyring.wrapped(&NO_KEY)) }, keyring)
     }
 
-    /// The record that these keys open, too. What others open stays: other nodes may still have only those.
+    /// Returns `record` extended so that these keys can decrypt it too. Copies wrapped with other keys are kept,
+    /// because other nodes may still have only those keys.
     pub fn added_to(&self, record: &SealingRecord, keyring: &Keyring) -> SealingRecord {
         let lacking = self.keys.iter().filter(|key| opened_by(record, key).is_none());
         SealingRecord {
@@ -36,7 +39,7 @@ impl WrappingKeys {
         }
     }
 
-    /// None if none of these keys opens it.
+    /// Decrypts the keyring, or returns `None` if none of these keys can.
     pub fn open(&self, record: &SealingRecord) -> Option<Keyring> {
         let wrapped = self.keys.iter().find_map(|key| opened_by(record, key));
         wrapped.or_else(|| Keyring::unwrapped(record.clear.as_ref()?, &NO_KEY))
@@ -47,7 +50,7 @@ fn opened_by(record: &SealingRecord, key: &KeyBytes) -> Option<Keyring> {
     record.wrapped.iter().find_map(|text| Keyring::unwrapped(text, key))
 }
 
-/// Writes the record over the one that was seen.
+/// Writes the sealing record, provided that the stored one is still at revision `seen`.
 pub fn put(seen: Option<Revision>, record: &SealingRecord) -> Txn {
     Txn::new().guard(as_seen(keys::SEALING.into(), seen)).put(keys::SEALING, encode(record))
 }

@@ -1,4 +1,4 @@
-//! Opening, marking and ending a node's session.
+//! Opens a node's session and updates its node record.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,28 +13,28 @@ use tenure_store::{Committed, Entry, Guard, LeaseId, Revision, Store, Txn, Unava
 
 use super::{decode, encode, keys, store_revision};
 
-/// How opening a session ended.
+/// The outcome of an attempt to open a session.
 #[derive(Debug)]
 pub enum Opened {
-    /// It is open.
+    /// The session is open.
     Open {
-        /// Its id.
+        /// The session's ID.
         session: SessionId,
-        /// The lease that carries it.
+        /// The lease that backs the session.
         lease: LeaseId,
     },
     /// Another process holds the name; its session must end first.
     InUse {
-        /// What that process said of itself.
+        /// The node record of the other process.
         by: Box<Node>,
     },
-    /// Not now.
+    /// The session cannot be opened at the moment, for the given reason.
     Unavailable(String),
 }
 
-/// Opens a session for `node`. A session of the same name is taken over at once only if it names
-/// this boot and this data directory (whose lock the caller holds: the former process is then
-/// provably gone); otherwise it must run out first.
+/// Opens a session for `node`. An existing session with the same name is taken over immediately only if it has the same
+/// boot ID and data directory. The caller holds the lock on that directory, which proves that the previous process is
+/// gone. Any other session must expire first.
 pub async fn open(store: &dyn Store, name: &NodeName, node: &Node, ttl: Duration) -> Opened {
     match try_open(store, name, node, ttl).await {
         Ok(opened) => opened,
@@ -50,15 +50,17 @@ async fn try_open(store: &dyn Store, name: &NodeName, node: &Node, ttl: Duration
     {
         return Ok(Opened::InUse { by: Box::new(theirs.clone()) });
     }
-    // The next lease first: between the end of the former session and the start of this one the
-    // node does not exist, and its flows may be given away.
+    // Get the new lease first to keep the gap between the two sessions short. During that gap the node does not exist,
+    // and its flows may be reassigned.
     let lease = store.grant(ttl).await?;
     if let Some((_, theirs)) = &former {
-        // Ending the former lease takes its record and its office in one commit. A put over the
-        // record would keep its creation revision, and with it the former session's id.
+        // Revoking the old lease deletes the node record, and any coordinator leadership, in one commit. Overwriting
+        // the record instead would keep its creation revision, which is the old session's ID.
         match store.revoke(LeaseId(theirs.lease)).await {
             Committed::Done(_) => (),
-            Committed::Refused(guard) => return Ok(Opened::Unavailable(format!("{guard} no longer holds"))),
+            Committed::Refused(guard) => {
+                return Ok(Opened::Unavailable(format!("the condition {guard} no longer holds")));
+            }
             Committed::Unavailable(u) => return Err(u),
             Committed::Unknown(why) => return Ok(Opened::Unavailable(why)),
         }
@@ -67,20 +69,22 @@ async fn try_open(store: &dyn Store, name: &NodeName, node: &Node, ttl: Duration
     let txn = Txn::new().guard(Guard::Absent(key.clone())).put_leased(key, encode(&node), lease);
     match store.commit(txn).await {
         Committed::Done(at) => Ok(Opened::Open { session: SessionId(at.0), lease }),
-        Committed::Refused(_) => Ok(Opened::Unavailable("another process has just taken the name".to_owned())),
+        Committed::Refused(_) => {
+            Ok(Opened::Unavailable("another process has just registered the same node name".to_owned()))
+        }
         Committed::Unavailable(u) => Err(u),
-        // The lease, and with it the record if it is there, will run out or be taken over as our own.
+        // If the record was written, it either expires with the lease or is taken over by our next attempt.
         Committed::Unknown(why) => Ok(Opened::Unavailable(why)),
     }
 }
 
-/// True if the record was left by an earlier life of the very same node: this process, or one on
-/// this boot that had this data directory (whose lock the caller holds).
+/// Returns whether the record was left by an earlier session of this same node. That means either this process, or a
+/// process since the same boot that used this data directory, whose lock the caller holds.
 fn is_former_self(theirs: &Node, node: &Node) -> bool {
     theirs.holder == node.holder || (!node.boot.is_empty() && theirs.boot == node.boot && theirs.home == node.home)
 }
 
-/// The node's record as it stands.
+/// Reads the node's current record from the store.
 pub async fn current(store: &dyn Store, name: &NodeName) -> Result<Option<(Entry, Node)>, Unavailable> {
     let snapshot = store.read(vec![keys::node(name)]).await?;
     let entry = snapshot.entries.into_iter().find(|entry| entry.key == keys::node(name));
@@ -88,12 +92,12 @@ pub async fn current(store: &dyn Store, name: &NodeName) -> Result<Option<(Entry
         None => Ok(None),
         Some(entry) => match decode(&entry.value) {
             Ok(node) => Ok(Some((entry, node))),
-            Err(error) => Err(Unavailable { why: format!("node/{name} in the store: {error}") }),
+            Err(error) => Err(Unavailable { why: format!("cannot decode node/{name} in the store: {error}") }),
         },
     }
 }
 
-/// Says in the node's record that it is leaving.
+/// Marks the node as leaving in its record.
 pub async fn mark_leaving(
     store: &dyn Store,
     name: &NodeName,
@@ -108,16 +112,19 @@ pub async fn mark_leaving(
     store.commit(txn).await
 }
 
-/// Puts the results of a node's checks into its record, if that is still as it was seen.
+/// Writes the results of a node's self-checks to its record, provided that the record has not changed since it was
+/// read.
 pub fn put_self_check(name: &NodeName, seen: &Stored<Arc<Node>>, self_check: Option<SelfCheck>) -> Txn {
     let (key, record) = (keys::node(name), Node { self_check, ..Node::clone(&seen.value) });
     let unchanged = Guard::Unchanged(key.clone(), store_revision(seen.modified));
     Txn::new().guard(unchanged).put_leased(key, encode(&record), LeaseId(record.lease))
 }
 
-/// Says in a node's record whether its process seems gone; none if it says so already, or that life is over. Its
-/// lease stays, and with it the time that strict flows wait. The office of a suspect is vacant at once: the coordinator that had
-/// it can write nothing without it.
+/// Sets or clears the `suspected` flag in a node's record. Returns `None` if there is nothing to change or the session
+/// has ended.
+///
+/// The node keeps its lease, so strict flows wait just as long as before. If the suspected node is the coordinator, it
+/// loses its leadership in the same commit and can no longer write as coordinator.
 pub fn suspect(incarnation: &Incarnation, suspected: bool, cluster_state: &ClusterState) -> Option<Txn> {
     let has_office = suspected && cluster_state.has_office(&incarnation.node);
     let node = cluster_state.incarnation(&incarnation.node, incarnation.session)?;
@@ -129,7 +136,8 @@ pub fn suspect(incarnation: &Incarnation, suspected: bool, cluster_state: &Clust
     let unchanged = Guard::Unchanged(key.clone(), store_revision(node.modified));
     let txn = Txn::new().guard(unchanged).put_leased(key, encode(&record), lease);
     Some(match cluster_state.office.as_ref().filter(|_| has_office) {
-        // Not written over: that would keep the creation revision, which is its former holder's proof.
+        // Delete the leadership record. Overwriting it would keep the creation revision, which the old coordinator uses
+        // as proof of its leadership.
         Some(office) => {
             txn.guard(Guard::CreatedAt(keys::OFFICE.into(), store_revision(office.created))).delete(keys::OFFICE)
         }

@@ -1,12 +1,12 @@
-//! What the coordinator's server writes about transfers that have ended.
+//! Cleanup of finished transfers, performed by the coordinator's server.
 
 use tenure_core::{cluster_state::ClusterState, transfer::retired};
 use tenure_store::{Guard, TXN_OPS_MAX, Txn};
 
 use super::{as_seen, keys, store_revision};
 
-/// Removes some of those before the latest `kept`, each with all its records. Those outlive other flows, but the id of a
-/// transfer does not come again.
+/// Deletes a batch of finished transfers, except for the latest `kept`, together with all their records. For other
+/// flows the assignment and stop record outlive the flow, but a transfer's ID is never reused.
 pub fn retire(state: &ClusterState, kept: usize) -> Option<Txn> {
     let mut txn =
         Txn::new().guard(Guard::CreatedAt(keys::OFFICE.into(), store_revision(state.office.as_ref()?.created)));
