@@ -1,23 +1,24 @@
-//! Keeps the memory allocator within a limit on the address space, such as `ulimit -v` or systemd's `LimitAS`.
+//! Keeps the memory allocator within an address space limit, such as `ulimit -v` or systemd's `LimitAS`.
 //!
-//! The GNU C library reserves 64 MiB of addresses for each of up to eight arenas a core. A node that has used 100 MiB
-//! would run out of addresses under a limit of 1 GiB, and abort.
+//! The GNU C library reserves 64 MiB of address space for each arena, and creates up to eight arenas per core. Under a
+//! 1 GiB limit, a node that uses only 100 MiB would run out of address space and abort.
 
 use std::{env, os::unix::process::CommandExt as _, process::Command};
 
 use rustix::process::{Resource, getrlimit};
 
-/// The library reads this when a program starts.
+/// Environment variable that limits the number of arenas. The C library reads it at program start.
 const VARIABLE: &str = "MALLOC_ARENA_MAX";
 
-/// Under such a limit, replaces this process by the same command with two arenas. To be called before anything else.
+/// If the address space is limited, re-executes this process with a limit of two arenas. Call this before anything
+/// else.
 pub fn limit() {
     let is_needed = cfg!(target_env = "gnu") && getrlimit(Resource::As).current.is_some();
     if is_needed
         && env::var_os(VARIABLE).is_none()
         && let Ok(program) = env::current_exe()
     {
-        // If that fails, the process goes on as it is.
+        // If `exec` fails, the process continues without the arena limit.
         drop(Command::new(program).args(env::args_os().skip(1)).env(VARIABLE, "2").exec());
     }
 }

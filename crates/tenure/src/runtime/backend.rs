@@ -1,4 +1,4 @@
-//! What the API asks of a server, answered from the read model and the store.
+//! A server's implementation of the API's `Backend`, on top of the read model and the store.
 
 mod backup;
 mod catalogs;
@@ -44,16 +44,16 @@ use crate::{
     records::{encode, join, keys, requests},
 };
 
-/// How many flows share one commit when many are applied.
+/// Maximum number of flows in one commit when many are applied at once.
 const APPLY_CHUNK: usize = 64;
-/// What a flow's record and its guard have beside its document, generously.
+/// Generous estimate of the bytes that a flow's record and guard add to the size of its document.
 const RECORD_EXTRA: usize = 1024;
-/// How many such commits are under way at once.
+/// Maximum number of concurrent commits for one apply request.
 const APPLY_COMMITS: usize = 4;
-/// How long an answer waits for the cluster state to reach its commit.
+/// Maximum time that a response waits for the read model to catch up with the request's commit.
 const REACH_PATIENCE: Duration = Duration::from_secs(2);
 
-/// What a server's API stands on.
+/// The components that a server uses to handle API requests.
 pub struct ServerBackend {
     /// The clock.
     pub world: Arc<dyn World>,
@@ -61,19 +61,20 @@ pub struct ServerBackend {
     pub me: NodeName,
     /// The coordination store.
     pub store: Arc<dyn Store>,
-    /// What it knows of the cluster.
+    /// This server's view of the cluster.
     pub read_model: ReadModel,
-    /// The store's engine, for its status.
+    /// The store engine, which reports the store's status.
     pub engine: Engine,
-    /// The node.
+    /// Handle to the local node.
     pub node: NodeHandle,
-    /// The node's counters.
+    /// The node's metrics.
     pub registry: Registry,
-    /// The keys of sealed secrets.
+    /// The encryption keys for sealed secrets.
     pub keys: Arc<ClusterKeys>,
-    /// Who reads catalogs.
+    /// Reads the rows of catalogs.
     pub lister: Lister,
-    /// Control planes call here, so the ids of transfers are theirs.
+    /// Whether this server acts as a data plane. If so, flow IDs with the transfer prefix are reserved for control
+    /// planes.
     pub is_data_plane: bool,
 }
 
@@ -166,7 +167,7 @@ impl Backend for ServerBackend {
         standing::check(&self.node, &self.engine)?;
         match self.read_model.snapshot().is_complete() {
             true => Ok(()),
-            false => Err("the cluster's state is not read completely yet".to_owned()),
+            false => Err("the cluster state has not been fully loaded yet".to_owned()),
         }
     }
 
@@ -184,7 +185,7 @@ impl Backend for ServerBackend {
 }
 
 impl ServerBackend {
-    /// Seals the secrets that these documents hold in clear.
+    /// Seals any plaintext secrets in the documents.
     async fn seal(&self, documents: &mut [impl HasSecrets]) -> Result<(), Refusal> {
         if documents.iter().any(has_clear_secret) {
             let keyring = self.keys.for_sealing().await?;
@@ -193,13 +194,14 @@ impl ServerBackend {
         Ok(())
     }
 
-    /// Waits until the read model has reached a commit, or for a while: late or gone, the commit stands all the same.
+    /// Waits until the read model has caught up with revision `at`. A timeout is ignored, because the commit has
+    /// succeeded either way.
     async fn reach(&self, at: Revision) {
         let mut revisions = self.read_model.revisions();
         drop(self.world.within(REACH_PATIENCE, revisions.wait_for(|now| *now >= at)).await);
     }
 
-    /// Applies a chunk in one commit; if that is refused, one by one.
+    /// Applies a chunk of flows in one commit. If that commit conflicts or is too large, applies them one by one.
     async fn apply_chunk(&self, specs: Vec<Spec>, only_if: &IfMatch) -> Vec<ApplyOutcome> {
         let planned: Vec<Result<Planned, ApplyOutcome>> = {
             let snapshot = self.read_model.snapshot();
@@ -212,7 +214,7 @@ impl ServerBackend {
         };
         let mut txn = Txn::new();
         planned.iter().flatten().for_each(|planned| join(&mut txn, &planned.txn));
-        // A record may be longer than its document, by what the flow was before.
+        // The commit may still be too large, because a record also contains the flow's earlier documents.
         let shared = match txn.complaint() {
             Some(_) => None,
             None if txn.guards.is_empty() => Some(Ok(Revision(0))),
@@ -230,7 +232,7 @@ impl ServerBackend {
         outcomes
     }
 
-    /// Applies one flow to what the store holds now, not to what the cluster state last showed.
+    /// Applies one flow on top of its current record in the store, bypassing the possibly stale read model.
     async fn apply_one(&self, spec: &Spec, only_if: &IfMatch) -> ApplyOutcome {
         for _ in 0..TRIES {
             let there = match self.read_flow(&spec.id).await {
@@ -264,7 +266,8 @@ impl ServerBackend {
             }
             let changed = {
                 let snapshot = self.read_model.snapshot();
-                // A removal that its catalog has begun may need a person's force.
+                // Users may not remove a catalog's flow, but they may need to force a removal that the catalog has
+                // started.
                 if let (FlowChange::Forget { .. }, Some(catalog)) = (change, snapshot.owner_of(&there.value))
                     && !there.value.forget
                 {
@@ -303,7 +306,7 @@ impl ServerBackend {
 struct Planned {
     effect: ApplyEffect,
     txn: Txn,
-    /// When the record was last written, if it is left as it is.
+    /// The revision of the existing record, if the apply leaves it unchanged.
     unchanged: Option<Revision>,
 }
 
@@ -317,7 +320,7 @@ fn has_clear_secret(document: &impl HasSecrets) -> bool {
     document.has_secret(|secret| matches!(secret, Secret::Value(_)))
 }
 
-/// Cuts a list so that each part fits into one commit.
+/// Splits the specs into chunks that each fit in one commit.
 fn chunks(specs: Vec<Spec>) -> Vec<Vec<Spec>> {
     let mut chunks: Vec<Vec<Spec>> = Vec::new();
     let mut bytes = 0;
@@ -337,7 +340,7 @@ fn chunks(specs: Vec<Spec>) -> Vec<Vec<Spec>> {
     chunks
 }
 
-/// What applying one spec writes, or its outcome if that is clear already.
+/// Plans the transaction that applies one spec. Returns `Err` with the final outcome if the spec is rejected.
 fn plan_apply(
     snapshot: &ClusterSnapshot,
     spec: &Spec,
@@ -360,7 +363,7 @@ fn plan_apply(
     let seen = there.map(|there| requests::FlowAsRead::within(cluster_state, &spec.id, there));
     match requests::applied(seen, spec.document()) {
         Err(refusal) => settled(Err(refusal)),
-        // It is the same only while the record is as seen: that is judged with the others' commit.
+        // The flow is unchanged only if the stored record is still the one we saw, so add a guard to the shared commit.
         Ok(None) => {
             let unchanged = there.map(|s| s.modified);
             Ok(Planned { effect: ApplyEffect::Unchanged, txn: requests::as_seen(&spec.id, unchanged), unchanged })
@@ -379,11 +382,11 @@ fn is_on(cluster_state: &ClusterState, id: &FlowId, node: &NodeName) -> bool {
     cluster_state.assignments.get(id).is_some_and(|a| a.value.is_out() && a.value.node == *node)
 }
 
-/// Refuses a move to a node that cannot have the flow.
+/// Checks that the target node of a move exists and is allowed to run the flow.
 fn may_move(cluster_state: &ClusterState, id: &FlowId, to: &NodeName) -> Result<(), Refusal> {
     if !cluster_state.nodes.contains_key(to) {
         return Err(Refusal::NotFound { what: "node", name: to.to_string() });
     }
     can_have(cluster_state, id, to)
-        .map_err(|why| Refusal::NotNow(format!("it cannot move to {to}: {}", why.reason().detail)))
+        .map_err(|why| Refusal::NotNow(format!("cannot move the flow to {to}: {}", why.reason().detail)))
 }

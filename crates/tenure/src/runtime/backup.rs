@@ -1,4 +1,4 @@
-//! Export and import against a store.
+//! Exports records from a store and imports them into one.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -33,13 +33,14 @@ use crate::{
     },
 };
 
-/// A lineage is multiplied by [`RESTORE_PACE`] to make an origin, which sinks keep as a signed number.
+/// Maximum lineage accepted from an export. A lineage is multiplied by [`RESTORE_PACE`] to make an origin, which sinks
+/// store as a signed 64-bit integer.
 const MAX_LINEAGE: u64 = i64::MAX as u64 / RESTORE_PACE / 2;
-const MISSING_SECRET: &str = "the export has sealed secrets, and this server's TENURE_SECRET does not open them; pass the \
-                              exporting cluster's secret with --old-secret-file FILE, or add it to TENURE_SECRET on this \
-                              cluster's servers, after their own secret and a space";
+const MISSING_SECRET: &str = "the export contains sealed secrets that this server's TENURE_SECRET cannot decrypt; pass the exporting \
+    cluster's secret with --old-secret-file FILE, or add it to TENURE_SECRET on this cluster's servers, after \
+    their own secret and a space";
 
-/// A server's access to the store and to the cluster's keys.
+/// Performs exports and imports with a server's store and sealing keys.
 #[derive(Clone)]
 pub(super) struct Backups {
     pub(super) world: Arc<dyn World>,
@@ -48,7 +49,7 @@ pub(super) struct Backups {
 }
 
 impl Backups {
-    /// Exports the store as it is now.
+    /// Exports the current contents of the store.
     pub(super) async fn export(&self) -> Result<ExportView, Refusal> {
         self.export_of(Arc::new(self.read(export::prefixes()).await?)).await
     }
@@ -58,7 +59,7 @@ impl Backups {
         Ok(blocking(move || export::export(&snapshot, keyring.as_ref())).await??)
     }
 
-    /// Checks and imports an export or a part of one. `nodes` are the live nodes with their versions.
+    /// Validates and imports an export, or a part of one. `nodes` lists the live nodes with their versions.
     pub(super) async fn import(
         &self,
         request: ImportRequest,
@@ -67,7 +68,7 @@ impl Backups {
         let ImportRequest { export, old_keys, check_only } = request;
         if export.lineage > MAX_LINEAGE {
             return Err(Refusal::Invalid(format!(
-                "the export is damaged: no cluster has the lineage {}",
+                "the export is damaged: its lineage {} is out of range",
                 export.lineage
             )));
         }
@@ -79,28 +80,31 @@ impl Backups {
         if check_only { Ok(ImportView::default()) } else { self.write(export.lineage, &records).await }
     }
 
-    /// Imports records that this cluster itself held. They were checked when they were applied.
+    /// Imports records that came from this same cluster. They are not validated again, because that was done when they
+    /// were applied.
     pub(super) async fn import_own(&self, export: &ExportView) -> Result<ImportView, Refusal> {
         let mut records = self.open(export, &[])?;
         self.seal(&mut records, false).await?;
         self.write(export.lineage, &records).await
     }
 
-    /// A different catalog of the same name would own the imported flows, and change or remove them.
+    /// Rejects the import if the cluster has a different catalog with the same name. That catalog would own the
+    /// imported flows, and would change or remove them.
     async fn check_catalogs(&self, records: &ImportRecords) -> Result<(), Refusal> {
         let Some(prefixes) = records.prefixes(ImportStage::Catalogs) else { return Ok(()) };
         for (name, action) in records.plan(ImportStage::Catalogs, &self.read(prefixes).await?)? {
             if let ImportAction::Conflict(what) = action {
                 return Err(Refusal::NotNow(format!(
-                    "this cluster already has a catalog {name}, and its {what} differs; it would change or remove the \
-                     imported flows, so remove it or make it the same, and import again"
+                    "this cluster already has a catalog {name} with a different {what}, which would change \
+                     or remove the imported flows; remove that catalog or make it match the export, then \
+                     import again"
                 )));
             }
         }
         Ok(())
     }
 
-    /// Decodes the records and opens their secrets.
+    /// Decodes the records and decrypts their secrets.
     fn open(&self, export: &ExportView, old_keys: &[String]) -> Result<ImportRecords, Refusal> {
         let mut records = ImportRecords::decode(export).map_err(Refusal::Invalid)?;
         if records.has_secret(Secret::is_sealed) {
@@ -115,16 +119,17 @@ impl Backups {
         let given: Result<Vec<KeyBytes>, _> = old_keys.iter().map(KeyBytes::from_hex).collect();
         let given = given
             .map_err(|error| Refusal::Invalid(format!("old_keys must have 64 hexadecimal digits each: {error}")))?;
-        // A caller who has the keys can read the secrets anyway, and may edit the records.
+        // A caller who has the keys can read the secrets anyway, so edited records are allowed.
         if let Some(keyring) = (WrappingKeys { keys: given, in_clear: true }).open(&record) {
             return Ok(keyring);
         }
         let keyring = self.keys.open_foreign(&record).ok_or_else(|| {
-            let wrong = "the secret in --old-secret-file does not open the export's sealed secrets; use the TENURE_SECRET \
-                         that the cluster had when it was exported";
+            let wrong = "the secret in --old-secret-file cannot decrypt the export's sealed secrets; use the \
+                TENURE_SECRET that the cluster had when it was exported";
             Refusal::Invalid(if old_keys.is_empty() { MISSING_SECRET } else { wrong }.to_owned())
         })?;
-        // Any other caller could have a secret sent to an address of their own by editing its flow.
+        // Without the signature check, any other caller could edit a flow so that it sends its secret to their own
+        // address.
         match import::first_unsigned(export, &keyring) {
             None => Ok(keyring),
             Some(name) => Err(Refusal::Invalid(format!(
@@ -142,7 +147,7 @@ impl Backups {
     }
 
     async fn write(&self, lineage: u64, records: &ImportRecords) -> Result<ImportView, Refusal> {
-        // This comes first, so that every token of an imported flow fences off the exporting cluster.
+        // Raise the lineage first, so that every fencing token of an imported flow fences off the exporting cluster.
         let timeout = self.store.scale_timeout(PATIENCE);
         let raised = self.world.within(timeout, lineage::outgrow(&*self.store, lineage)).await;
         let raised = raised.ok_or_else(|| Refusal::Unknown("timed out raising the lineage".to_owned()))?;
@@ -154,7 +159,7 @@ impl Backups {
         Ok(ImportView { catalogs, flows, conflicts })
     }
 
-    /// Creates the missing records of one kind, and plans again whenever another writer gets in between.
+    /// Creates the missing records of one kind, and plans again whenever a concurrent write conflicts.
     async fn write_stage(
         &self,
         records: &ImportRecords,
@@ -179,7 +184,8 @@ impl Backups {
                     }
                 }
             }
-            // Losing a race against another import is progress, too.
+            // Losing a race against another import also counts as progress, because fewer records are missing
+            // afterwards.
             stalls = if missing.len() < fewest_missing { 0 } else { stalls + 1 };
             fewest_missing = fewest_missing.min(missing.len());
             match self.create(missing, &mut created).await {
@@ -191,7 +197,7 @@ impl Backups {
         Err(Refusal::Raced)
     }
 
-    /// Commits as many records at a time as fit, and adds their names to `created`.
+    /// Commits the records in batches as large as a transaction allows, and adds their names to `created`.
     async fn create<'r>(&self, missing: Vec<(&'r str, Txn)>, created: &mut BTreeSet<&'r str>) -> Result<(), Refusal> {
         let mut missing = missing.into_iter().peekable();
         while let Some((name, mut txn)) = missing.next() {
@@ -206,7 +212,8 @@ impl Backups {
         Ok(())
     }
 
-    /// Commits what `plan` makes of these prefixes, reading again after a race. Returns the revision, if it wrote.
+    /// Reads `prefixes` and commits the transaction that `plan` builds from them, retrying after a conflict. Returns
+    /// the commit's revision, or `None` if there was nothing to write.
     pub(super) async fn update(
         &self,
         prefixes: &[&str],
@@ -238,12 +245,13 @@ impl From<Undecodable> for Refusal {
     }
 }
 
-/// Runs work on all records of a store. With 100,000 flows it takes seconds, which would stall other tasks.
+/// Runs work over all records of a store on a blocking thread. With 100,000 flows it takes seconds, which would stall
+/// other tasks.
 pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Refusal> {
     tokio::task::spawn_blocking(work).await.map_err(|error| Refusal::NotNow(error.to_string()))
 }
 
-/// Checks the opened documents as an apply would: the file may have been edited.
+/// Validates the decrypted documents as `apply` would, because the export file may have been edited.
 fn check_documents(records: &ImportRecords) -> Result<(), Refusal> {
     fn text(document: &(impl HasSecrets + serde::Serialize)) -> String {
         let mut document = document.clone();
@@ -253,7 +261,7 @@ fn check_documents(records: &ImportRecords) -> Result<(), Refusal> {
                 *secret = Secret::Value("lost".to_owned());
             }
         });
-        serde_json::to_string(&document).expect("documents are plain data with text keys")
+        serde_json::to_string(&document).expect("documents are plain data with string keys")
     }
     let invalid = |what: String, mistakes: Vec<Mistake>| {
         let messages: Vec<String> = mistakes.into_iter().map(|mistake| mistake.message).collect();
@@ -272,7 +280,7 @@ fn check_documents(records: &ImportRecords) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Refuses documents that one of these nodes cannot read.
+/// Rejects documents that any of these nodes is too old to read.
 fn check_readable(records: &ImportRecords, nodes: &[(NodeName, String)]) -> Result<(), Refusal> {
     let versions = || nodes.iter().map(|(name, version)| (name, version.as_str()));
     let catalogs = records.catalogs.values().find_map(|catalog| unread_catalog(&catalog.document, versions()));

@@ -1,4 +1,4 @@
-//! Calls of the store that somebody waits for: each ends in time, and fails in the API's words.
+//! Store requests on behalf of a waiting caller. Each has a timeout and reports failure with the API's error type.
 
 use std::time::Duration;
 
@@ -12,12 +12,12 @@ use crate::{
     records::{core_revision, decode_watch},
 };
 
-/// How long the store may take for one call, with default settings.
+/// Timeout for one store request, before it is scaled with the RPC timeout.
 pub(super) const PATIENCE: Duration = Duration::from_secs(5);
-/// How often a change is tried that races with others.
+/// Maximum number of attempts for a change that conflicts with concurrent writes.
 pub(super) const TRIES: usize = 5;
 
-/// The record that the store holds now.
+/// Reads one record from the store.
 pub(super) async fn read<T: DeserializeOwned>(
     world: &dyn World,
     store: &dyn Store,
@@ -26,18 +26,18 @@ pub(super) async fn read<T: DeserializeOwned>(
     record(&read_all(world, store, vec![key.clone()]).await?, key)
 }
 
-/// What the store holds under these prefixes now.
+/// Reads all entries under the given key prefixes from the store.
 pub(super) async fn read_all(world: &dyn World, store: &dyn Store, prefixes: Vec<Key>) -> Result<Snapshot, Refusal> {
     match world.within(store.scale_timeout(PATIENCE), store.read(prefixes)).await {
         Some(read) => read.map_err(|unavailable| Refusal::Unavailable(unavailable.why)),
-        None => Err(Refusal::Unavailable("the store did not answer".to_owned())),
+        None => Err(Refusal::Unavailable("timed out reading from the store".to_owned())),
     }
 }
 
 pub(super) fn record<T: DeserializeOwned>(snapshot: &Snapshot, key: Key) -> Result<Option<Stored<T>>, Refusal> {
-    // The prefix of one key may be another's whole key.
+    // The read was by prefix, so the snapshot may also contain longer keys.
     let Some(entry) = snapshot.entries.iter().find(|entry| entry.key == key) else { return Ok(None) };
-    let unreadable = |error| Refusal::NotNow(format!("the record {key} cannot be read: {error}"));
+    let unreadable = |error| Refusal::NotNow(format!("cannot read the record {key}: {error}"));
     decode_watch::stored(entry).map(Some).map_err(unreadable)
 }
 
@@ -47,6 +47,6 @@ pub(super) async fn commit(world: &dyn World, store: &dyn Store, txn: Txn) -> Re
         Some(Committed::Refused(_)) => Err(Refusal::Raced),
         Some(Committed::Unavailable(unavailable)) => Err(Refusal::Unavailable(unavailable.why)),
         Some(Committed::Unknown(why)) => Err(Refusal::Unknown(why)),
-        None => Err(Refusal::Unknown("the store did not answer in time".to_owned())),
+        None => Err(Refusal::Unknown("timed out waiting for the store to confirm the commit".to_owned())),
     }
 }

@@ -1,4 +1,4 @@
-//! The shell around the machine that reads catalogs: one per server.
+//! The task that drives the catalog reconciler state machine. Each server runs one.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,8 +21,11 @@ use crate::records::{catalogs, plans};
 
 const TICK: Duration = Duration::from_millis(500);
 
-/// Reads the catalogs while this server is the coordinator. `tell` reaches the other servers. It belongs on the threads
-/// of the data path: a long list takes seconds, and the others renew sessions.
+/// Reconciles the catalogs while this server is the coordinator. `broadcast` sends a catalog's status to the other
+/// servers.
+///
+/// Run this on the data path's threads. Processing a long list takes seconds, and the other threads must stay free to
+/// renew sessions.
 pub async fn reconcile(server: Arc<ServerBackend>, tell: impl Fn(&CatalogStatus) + Send) {
     let mut machine = Reconciler::new(server.me.clone());
     let mut under_way: FuturesUnordered<BoxFuture<'_, Input>> = FuturesUnordered::new();
@@ -61,7 +64,7 @@ pub async fn reconcile(server: Arc<ServerBackend>, tell: impl Fn(&CatalogStatus)
 async fn read(server: &ServerBackend, reader: ReaderId, catalog: Arc<Catalog>) -> Input {
     let document = &catalog.document;
     let listed = async {
-        // A cluster without secrets gets no keys.
+        // Avoid creating sealing keys in a cluster that has no secrets.
         let has_secrets = !document.secrets.is_empty() || document.has_secret(Secret::is_sealed);
         let keyring = if has_secrets { server.keys.for_sealing().await } else { Ok(Keyring::random()) };
         let (keyring, mut opened) = (keyring.map_err(|refusal| refusal.to_string())?, document.clone());
@@ -72,7 +75,8 @@ async fn read(server: &ServerBackend, reader: ReaderId, catalog: Arc<Catalog>) -
     Input::Read(reader, listed.await)
 }
 
-/// The transaction is made at once, of the cluster state that it was decided from.
+/// Returns a future that commits the reconciler's changes. The transaction is built immediately, from the same cluster
+/// state that the reconciler used.
 fn commit<'s>(
     server: &'s ServerBackend,
     state: &ClusterState,
@@ -88,20 +92,20 @@ fn commit<'s>(
         };
         let answer = answer.map_or(BatchResult::Unknown, plans::answer);
         if matches!(answer, BatchResult::Done(_)) && !removed.is_empty() {
-            info!(%catalog, flows = ?removed, "flows of a catalog are removed");
+            info!(%catalog, flows = ?removed, "removing flows of a catalog");
         }
         Input::Answer(reader, answer)
     })
 }
 
-/// Says once what a person should know.
+/// Logs a catalog's problems when they first appear.
 fn log(before: Option<&CatalogStatus>, now: &CatalogStatus) {
     let catalog = &now.catalog;
     if let Some(error) = now.error.as_ref().filter(|_| before.is_none_or(|before| before.error != now.error)) {
-        warn!(%catalog, ?error, "a read of a catalog does not count; its flows go on as they are");
+        warn!(%catalog, ?error, "cannot use the latest read of a catalog; its flows are left unchanged");
     }
     let holds = |status: &CatalogStatus| status.held_removals.is_some() || status.failed_wave.is_some();
     if holds(now) && !before.is_some_and(holds) {
-        warn!(%catalog, "a catalog holds removals or changes; `tenure catalog show` says which");
+        warn!(%catalog, "a catalog is holding back removals or changes; run `tenure catalog show` for details");
     }
 }

@@ -1,5 +1,6 @@
-//! A node's checkpoints: what has changed is written once a second, many flows to a commit. Each write reads first, so a
-//! lost answer and a later holder need no rules of their own.
+//! Writes a node's checkpoints to the store. Changed checkpoints are written once a second, with many flows in each
+//! commit. Every write first reads the stored checkpoint, so neither a lost response nor a newer holder needs special
+//! handling.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -23,13 +24,15 @@ use crate::{
 
 const EVERY: Duration = Duration::from_secs(1);
 const AFTER_FAILURE: Duration = Duration::from_millis(50);
-/// A pipeline has five seconds for its end. Past this, its last second may be sent again.
+/// Maximum time to wait for a flow's final checkpoint to be written. It is below the five seconds that a pipeline has
+/// to shut down. After a timeout, the last second of records may be sent again.
 const FLUSH_WITHIN: Duration = Duration::from_secs(4);
-/// With the longest positions, each byte escaped, so many fit into a commit.
+/// Number of checkpoints that fit in one commit, even if every position has the maximum length and every byte is
+/// escaped.
 const PER_COMMIT: usize = 40;
 const COMMITS_AT_ONCE: usize = 8;
 
-/// One per node. Clones share it.
+/// Writes checkpoints to the store. Each node has one, and clones share its state.
 #[derive(Clone)]
 pub struct CheckpointWriter {
     world: Arc<dyn World>,
@@ -41,17 +44,17 @@ pub struct CheckpointWriter {
 struct Noted {
     checkpoint: Checkpoint,
     session: Validity,
-    /// A pipeline's end waits for it.
+    /// Whether a pipeline that is shutting down is waiting for this checkpoint to be written.
     is_awaited: bool,
 }
 
 impl CheckpointWriter {
-    /// Nothing is written before [`CheckpointWriter::run`].
+    /// Creates the writer. It writes nothing until [`CheckpointWriter::run`] is called.
     pub fn new(world: Arc<dyn World>, store: Arc<dyn Store>) -> CheckpointWriter {
         CheckpointWriter { world, store, unwritten: watch::Sender::default(), hurry: Arc::default() }
     }
 
-    /// Writes for as long as the process lives.
+    /// Writes checkpoints until the process exits.
     pub async fn run(self) {
         let mut next = Moment(0);
         loop {
@@ -68,7 +71,8 @@ impl CheckpointWriter {
         }
     }
 
-    /// What a lost session noted is dropped: its flow may be gone by now, with all its records.
+    /// Returns the checkpoints to write now. Checkpoints from a lost session are dropped, because their flow and all
+    /// its records may have been removed since.
     fn due(&self, now: Moment, all: bool) -> Vec<(FlowId, Checkpoint)> {
         self.unwritten.send_modify(|noted| noted.retain(|_, it| it.session.get() > Moment(0)));
         let noted = self.unwritten.borrow();
@@ -106,16 +110,15 @@ impl Checkpoints for CheckpointWriter {
         let (this, noted) = (self.clone(), self.unwritten.borrow().get(&flow).map(|it| it.checkpoint.clone()));
         Box::pin(async move {
             let stored = calls::read::<Checkpoint>(&*this.world, &*this.store, keys::checkpoint(&flow)).await;
-            let stored = stored.map_err(|why| {
-                Reason::new(Code::SinkUnreachable, format!("the flow's position cannot be read: {why}"))
-            })?;
+            let stored = stored
+                .map_err(|why| Reason::new(Code::SinkUnreachable, format!("cannot read the flow's position: {why}")))?;
             let both = stored.map(|stored| stored.value).into_iter().chain(noted);
             Ok(both.reduce(|stored, noted| if noted.is_after(&stored) { noted } else { stored }))
         })
     }
 
     fn settled(&self, grant: &Grant, checkpoint: Checkpoint) {
-        // Nobody waits for more to be noted.
+        // No task waits for new checkpoints, so there is no need to notify the receivers.
         self.unwritten.send_if_modified(|noted| {
             noted.insert(grant.flow.clone(), Noted { checkpoint, session: grant.validity.clone(), is_awaited: false });
             false

@@ -1,10 +1,10 @@
-//! The one place that reads a clock.
+//! The only place that reads the monotonic clock.
 
 use rustix::time::{ClockId, clock_gettime};
 use tenure_core::moment::Moment;
 
-/// The machine's boot-time clock: it runs through suspension, which `Instant` does not, so that a
-/// node that slept does not believe in its session.
+/// Reads the machine's boot-time clock. Unlike `Instant`, it keeps running while the machine is suspended, so a node
+/// that wakes up does not assume that its session is still valid.
 pub fn now() -> Moment {
     let time = clock_gettime(ClockId::Boottime);
     Moment(time.tv_sec as u64 * 1000 + time.tv_nsec as u64 / 1_000_000)

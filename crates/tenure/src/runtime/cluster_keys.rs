@@ -1,4 +1,4 @@
-//! A node's way to the keys that seal the cluster's secrets. They are made when the first secret is sealed.
+//! A node's access to the keys that seal the cluster's secrets. The keys are created when the first secret is sealed.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,23 +21,23 @@ use crate::{
     },
 };
 
-/// How often it is looked whether the node's secret has changed.
+/// How often to check whether the node's cluster secret has changed.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-const LOCKED: &str = "no TENURE_SECRET of this node opens the cluster's keys; give it the former secret beside the new \
-                      one. If that is lost, `tenure cluster rekey --force` makes new keys";
+const LOCKED: &str = "this node's TENURE_SECRET cannot decrypt the cluster's sealing keys; list the previous secret in it \
+    together with the new one. If the previous secret is lost, `tenure cluster rekey --force` creates new keys";
 
-/// See the module's head.
+/// Reads, creates and caches the keys that seal the cluster's secrets.
 pub struct ClusterKeys {
     world: Arc<dyn World>,
     store: Arc<dyn Store>,
     wrapping: Box<dyn Fn() -> WrappingKeys + Send + Sync>,
     known: watch::Sender<Option<Arc<Keyring>>>,
-    /// Held while the store is asked, so that a thousand flows that start ask once.
+    /// Held while reading the keys from the store, so that a thousand flows starting together cause only one read.
     asking: Mutex<()>,
 }
 
 impl ClusterKeys {
-    /// `wrapping` says what follows from the node's secret now.
+    /// Creates the key cache. `wrapping` returns the wrapping keys derived from the node's current cluster secret.
     pub fn new(
         world: Arc<dyn World>,
         store: Arc<dyn Store>,
@@ -52,7 +52,8 @@ impl ClusterKeys {
         })
     }
 
-    /// The keys to seal with. They are read each time: a store that went back in time may have lost those that were known.
+    /// Returns the keys for sealing, and creates them if necessary. They are read from the store every time, because a
+    /// store that has lost recent commits may no longer have the cached keys.
     pub(super) async fn for_sealing(&self) -> Result<Keyring, Refusal> {
         self.update(|wrapping, there| match there {
             Some(record) => Ok((open(wrapping, record)?, record.clone())),
@@ -61,18 +62,18 @@ impl ClusterKeys {
         .await
     }
 
-    /// The keys for a dry run, which writes none.
+    /// Returns the keys for a dry run. If the cluster has none, returns temporary keys and writes nothing.
     pub(super) async fn for_comparing(&self) -> Result<Keyring, Refusal> {
         Ok(self.stored().await?.unwrap_or_else(Keyring::random))
     }
 
-    /// Opens the keys of an export, or of an earlier state of the store, with this node's secrets.
+    /// Decrypts the keys of an export, or of an earlier state of the store, with this node's cluster secrets.
     pub(super) fn open_foreign(&self, record: &SealingRecord) -> Option<Keyring> {
         (self.wrapping)().open(record)
     }
 
-    /// Adds a key that seals from now on, and drops what only former secrets open. With `force`, keys that cannot be
-    /// opened are given up.
+    /// Adds a new key for all future sealing, and drops the copies of the keyring that are wrapped only for previous
+    /// cluster secrets. With `force`, a keyring that cannot be decrypted is discarded.
     pub(super) async fn renew(&self, force: bool) -> Result<Keyring, Refusal> {
         self.update(|wrapping, there| match there.map(|record| open(wrapping, record)) {
             Some(Ok(keyring)) => Ok(wrapped(wrapping, keyring.with_new_key())),
@@ -82,7 +83,8 @@ impl ClusterKeys {
         .await
     }
 
-    /// Wraps the keys for each secret that this node has or gets, so that the former one can be dropped later.
+    /// Keeps the keyring wrapped for every cluster secret that this node has or is given later, so that the previous
+    /// secret can be retired.
     pub async fn follow(self: Arc<Self>) {
         let mut done = WrappingKeys::NONE;
         loop {
@@ -106,7 +108,7 @@ impl ClusterKeys {
         let record = wrapping.added_to(&there.value, &open(wrapping, &there.value)?);
         if record != there.value {
             calls::commit(&*self.world, &*self.store, sealing::put(Some(there.modified), &record)).await?;
-            info!("the keys of sealed secrets are wrapped for this node's secret");
+            info!("wrapped the sealing keys for this node's cluster secret");
         }
         Ok(())
     }
@@ -145,12 +147,13 @@ impl KeySource for ClusterKeys {
             if let Some(keyring) = known() {
                 return Ok(keyring);
             }
-            let _asking = self.world.within(PATIENCE, self.asking.lock()).await.ok_or("the store does not answer")?;
+            let _asking =
+                self.world.within(PATIENCE, self.asking.lock()).await.ok_or("timed out waiting for the store")?;
             if let Some(keyring) = known() {
                 return Ok(keyring);
             }
             let stored = self.stored().await.map_err(|refusal| refusal.to_string())?;
-            let keyring = Arc::new(stored.ok_or("the cluster has no keys")?);
+            let keyring = Arc::new(stored.ok_or("the cluster has no sealing keys")?);
             self.known.send_replace(Some(Arc::clone(&keyring)));
             Ok(keyring)
         })

@@ -1,4 +1,5 @@
-//! The shell around the coordinator machine: one per server, and the store lets one of them win.
+//! The task that drives the coordinator state machine. Every server runs one, and the store elects one of them as the
+//! active coordinator.
 
 use std::{sync::Arc, time::Duration};
 
@@ -23,15 +24,15 @@ use super::{
 };
 use crate::{read_model::ReadModel, records::plans};
 
-/// A commit without an answer for this long is unknown. Scaled with the RPC timeout.
+/// Timeout for a commit, after which its outcome counts as unknown. Scaled with the RPC timeout.
 const COMMIT_PATIENCE: Duration = Duration::from_secs(3);
-/// Time is looked at this often at the most, and this often at the least.
+/// Lower and upper bounds on how long the coordinator loop sleeps between timer checks.
 const TICK_MIN: Duration = Duration::from_millis(5);
 const TICK_MAX: Duration = Duration::from_millis(250);
-/// How often what cannot be placed is said anew.
+/// How often to refresh the reasons why flows cannot be placed.
 const SAY_EVERY: Duration = Duration::from_secs(1);
 
-/// A running coordinator (in office or not), from outside.
+/// Handle to a running coordinator task, whether it is active or on standby.
 #[derive(Clone)]
 pub struct CoordinatorHandle {
     world: Arc<dyn Process>,
@@ -41,7 +42,8 @@ pub struct CoordinatorHandle {
 }
 
 impl CoordinatorHandle {
-    /// Gives the office up for good, if it is ours; returns when that is written or after a while.
+    /// Permanently gives up coordinator leadership, if this server has it. Returns once that is committed, or after a
+    /// timeout.
     pub async fn resign(&self) {
         drop(self.inputs.send(Input::Resign));
         let mut post = self.post.clone();
@@ -49,13 +51,13 @@ impl CoordinatorHandle {
         drop((&*self.world as &dyn World).within(self.resign_timeout, retired).await);
     }
 
-    /// What it is now.
+    /// Returns the coordinator's current role.
     pub fn post(&self) -> OfficeRole {
         *self.post.borrow()
     }
 }
 
-/// Starts it. `told` is what the read model's watch says.
+/// Starts the coordinator task. `events` delivers the changes from the read model's watch.
 pub fn start(
     world: Arc<dyn Process>,
     me: NodeName,
@@ -82,7 +84,7 @@ pub fn start(
         said: Moment(0),
         round: None,
     };
-    critical_task::spawn(&world, "the coordinator's loop", shell.run(inputs_in, told));
+    critical_task::spawn(&world, "the coordinator task", shell.run(inputs_in, told));
     CoordinatorHandle { world, inputs, post, resign_timeout }
 }
 
@@ -98,7 +100,7 @@ struct Shell {
     post: watch::Sender<OfficeRole>,
     said: Moment,
     trade_every: Duration,
-    /// When this round began, and the counters then.
+    /// When the current measurement round began, and the counter values at that time.
     round: Option<(Moment, CounterSample)>,
 }
 
@@ -116,7 +118,7 @@ impl Shell {
                 biased;
                 changed = status.changed() => match changed {
                     Ok(()) => None,
-                    Err(_) => return, // The node has ended, and this process with it.
+                    Err(_) => return, // The node has shut down, so the process is exiting.
                 },
                 Some(input) = inputs.recv() => Some(input),
                 Some(batch) = told.recv() => {
@@ -138,7 +140,8 @@ impl Shell {
         }
     }
 
-    /// Rounds begin with the office, so an election brings no trade forward.
+    /// Feeds load measurements to the state machine once per round. The first round starts when this server becomes
+    /// coordinator, so an election never makes a swap happen earlier.
     fn measure(&mut self) {
         let now = self.world.now();
         if self.machine.post() != OfficeRole::Active {
@@ -161,8 +164,12 @@ impl Shell {
 
     fn perform(&self, effect: Effect) {
         match &effect {
-            Effect::Commit { writes, .. } => writes.iter().for_each(|write| debug!(%write, "coordinator")),
-            Effect::Campaign(_) | Effect::Resign(_) => debug!(%effect, "coordinator"),
+            Effect::Commit { writes, .. } => {
+                writes.iter().for_each(|write| debug!(%write, "coordinator is committing a write"))
+            }
+            Effect::Campaign(_) | Effect::Resign(_) => {
+                debug!(%effect, "coordinator is claiming or resigning leadership")
+            }
         }
         match effect {
             Effect::Campaign(session) => {
@@ -173,7 +180,7 @@ impl Shell {
             Effect::Resign(office) => {
                 let post = self.post.clone();
                 self.commit(vec![plans::resign(&office)], move |committed| {
-                    // Else the machine asks again until the office is not ours any more.
+                    // On any other outcome, the state machine retries until this server is no longer the coordinator.
                     if let Committed::Done(_) | Committed::Refused(_) = committed {
                         post.send_replace(OfficeRole::Retired);
                     }
@@ -188,7 +195,7 @@ impl Shell {
         }
     }
 
-    /// Makes these commits in order, as long as each of them happens; the last answer counts.
+    /// Commits the transactions in order and stops at the first one that fails. `then` receives the last result.
     fn commit(&self, txns: Vec<Txn>, then: impl FnOnce(Committed) -> Option<Input> + Send + 'static) {
         let (store, answers) = (Arc::clone(&self.store), self.answers.clone());
         let world: Arc<dyn World> = self.world.clone();
@@ -196,9 +203,9 @@ impl Shell {
             let mut last = Committed::Unknown("there was nothing to commit".to_owned());
             for txn in txns {
                 let answered = world.within(store.scale_timeout(COMMIT_PATIENCE), store.commit(txn)).await;
-                last = answered.unwrap_or_else(|| Committed::Unknown("no answer in time".to_owned()));
+                last = answered.unwrap_or_else(|| Committed::Unknown("the commit timed out".to_owned()));
                 if !matches!(last, Committed::Done(_)) {
-                    debug!(committed = %last, "a coordinator's commit");
+                    debug!(committed = %last, "a commit by the coordinator did not succeed");
                     break;
                 }
             }
@@ -211,10 +218,10 @@ impl Shell {
     fn show(&mut self) {
         let post = self.machine.post();
         let was = *self.post.borrow();
-        // A retirement with an office to give up shows when that is written.
+        // If this server has leadership to give up, report it as retired only once the resignation is committed.
         let resigning = post == OfficeRole::Retired && matches!(was, OfficeRole::Active | OfficeRole::CatchingUp);
         if post != was && was != OfficeRole::Retired && !resigning {
-            info!(%post, "coordinator");
+            info!(role = %post, "coordinator role changed");
             self.post.send_replace(post);
         }
         let now = self.world.now();
@@ -224,7 +231,8 @@ impl Shell {
         }
     }
 
-    /// Every server can say why a flow has no place: the planner is a pure function of the cluster state.
+    /// Publishes why each unplaced flow has no node. Every server can compute this, because the planner is a pure
+    /// function of the cluster state.
     fn say_what_has_no_place(&self) {
         if let Some(cluster_state) = self.machine.cluster_state() {
             self.read_model.set_unplaced(preview::why_homeless(cluster_state, &self.policy));

@@ -1,7 +1,7 @@
-//! Tasks that a node cannot do without.
+//! Tasks that a node cannot run without.
 //!
-//! A node whose session is kept by one task while another has died would hold flows that nobody
-//! looks after. It is better gone: its session ends, and others take over.
+//! If one of these tasks died while another kept renewing the session, the node would hold flows that it no longer
+//! manages. It is better to abort the process: its session then ends and other nodes take over.
 
 use std::{
     future::Future,
@@ -18,39 +18,41 @@ use tracing::Level;
 
 use super::stderr;
 
-/// Set once the process has nothing left to look after.
+/// Set during an orderly shutdown, once critical tasks are allowed to exit.
 static DISMISSED: AtomicBool = AtomicBool::new(false);
 
-/// A world that can end.
+/// A `World` whose process can be aborted.
 pub trait Process: World {
-    /// Ends the process at once, without handing anything over. Nothing of it runs afterwards.
+    /// Aborts the process immediately, without handing over any flows. None of its tasks runs afterwards.
     fn end(&self, why: &str);
 }
 
-/// Runs a task that must not end before the process does. If it ends or panics, the process ends
-/// at once, without handing anything over.
+/// Spawns a task that must run for as long as the process. If the task returns or panics, the process aborts
+/// immediately, without handing over any flows.
 pub fn spawn(process: &Arc<dyn Process>, what: &'static str, task: impl Future<Output = ()> + Send + 'static) {
     let this = Arc::clone(process);
     process.spawn(Box::pin(async move {
         let ended = std::panic::AssertUnwindSafe(task).catch_unwind().await;
-        let how = if ended.is_ok() { "has ended" } else { "has panicked" };
+        let how = if ended.is_ok() { "exited unexpectedly" } else { "panicked" };
         if !DISMISSED.load(Ordering::SeqCst) {
             this.end(&format!("{what} {how}"));
         }
     }));
 }
 
-/// From now on such tasks may end. A process that ends in order drops them one by one, and those that are left find
-/// their channels closed.
+/// Allows critical tasks to exit from now on. An orderly shutdown drops them one by one, so the remaining ones find
+/// their channels closed and return.
 pub(super) fn dismiss() {
     DISMISSED.store(true, Ordering::SeqCst);
 }
 
-/// Ends the process at once, without handing anything over.
+/// Aborts the process immediately, without handing over any flows.
 pub fn end(why: &str) -> ! {
     stderr::say(
         Level::ERROR,
-        format_args!("tenure: {why}; this node cannot go on and ends at once, so that others take over"),
+        format_args!(
+            "tenure: {why}; this node cannot continue and is aborting so that other nodes take over its flows"
+        ),
     );
     stderr::settle(stderr::LAST_WORDS);
     process::abort();
@@ -65,7 +67,7 @@ mod tests {
 
     use super::*;
 
-    /// Does tasks at once, and notes why it should have ended.
+    /// A test process that runs tasks immediately, and records the reasons for aborting instead of aborting.
     #[derive(Default)]
     struct Noting(Mutex<Vec<String>>);
 
@@ -96,6 +98,6 @@ mod tests {
         spawn(&process, "one", async {});
         dismiss();
         spawn(&process, "another", async {});
-        assert_eq!(*noting.0.lock().unwrap(), ["one has ended"]);
+        assert_eq!(*noting.0.lock().unwrap(), ["one exited unexpectedly"]);
     }
 }

@@ -1,5 +1,5 @@
-//! Which machine, which boot, which directory: what proves that a former process of this node is
-//! gone.
+//! Identifies the machine's current boot and the node's data directory. Together they prove that a previous process of
+//! this node is gone.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -12,27 +12,27 @@ use rustix::fs::{FlockOperation, flock};
 use tenure_core::token::Holder;
 use tenure_store_embedded::create_dirs;
 
-/// Names this boot of this machine.
+/// Returns the kernel's ID for the current boot of this machine, or an empty string if it is unavailable.
 pub fn boot() -> String {
     fs::read_to_string("/proc/sys/kernel/random/boot_id").map(|id| id.trim().to_owned()).unwrap_or_default()
 }
 
-/// 128 random bits: this process.
+/// Generates the random 128-bit ID of this process.
 ///
 /// # Panics
-/// If the operating system has no random numbers to give.
+/// If the operating system cannot provide random numbers.
 pub fn draw_holder() -> Holder {
     Holder(random())
 }
 
 fn random() -> u128 {
     let mut bytes = [0u8; 16];
-    // Without entropy two processes could share a name; there is nothing sensible to go on with.
-    getrandom::fill(&mut bytes).expect("the operating system gives random numbers");
+    // Without entropy, two processes could get the same ID, so there is no safe fallback.
+    getrandom::fill(&mut bytes).expect("the operating system provides random numbers");
     u128::from_le_bytes(bytes)
 }
 
-/// A node's data directory, locked for as long as this lives.
+/// A node's data directory, which stays locked until this value is dropped.
 #[derive(Debug)]
 pub struct DataDir {
     home: String,
@@ -40,10 +40,10 @@ pub struct DataDir {
 }
 
 impl DataDir {
-    /// Takes the directory for this process alone.
+    /// Locks the directory for exclusive use by this process.
     ///
     /// # Errors
-    /// Another process has it, or it cannot be written.
+    /// Another process holds the lock, or the directory is not writable.
     pub fn take(dir: &Path) -> io::Result<DataDir> {
         create_dirs(dir)?;
         let lock = OpenOptions::new().write(true).create(true).truncate(false).open(dir.join("node.lock"))?;
@@ -51,7 +51,8 @@ impl DataDir {
             io::Error::new(
                 io::ErrorKind::AddrInUse,
                 format!(
-                    "{} is in use by another tenure process; stop it, or give --data another directory",
+                    "{} is in use by another tenure process; stop that process, or choose another directory \
+                     with --data",
                     dir.display()
                 ),
             )
@@ -61,13 +62,14 @@ impl DataDir {
         Ok(DataDir { home, _lock: lock })
     }
 
-    /// Names the directory: its random id, device and inode. A copy of it has another name.
+    /// Returns the directory's identity: its random ID, device and inode. A copy of the directory has a different
+    /// identity.
     pub fn home(&self) -> &str {
         &self.home
     }
 }
 
-/// Drawn once per directory.
+/// Reads the directory's random ID, and generates it on first use.
 fn random_id(path: &Path) -> io::Result<String> {
     match fs::read_to_string(path) {
         Ok(id) if id.trim().len() == 32 => Ok(id.trim().to_owned()),
@@ -86,7 +88,7 @@ fn random_id(path: &Path) -> io::Result<String> {
         }
         Err(error) => {
             let remedy = "remove the file to let this node start as a new one";
-            Err(io::Error::new(error.kind(), format!("{} cannot be read ({error}); {remedy}", path.display())))
+            Err(io::Error::new(error.kind(), format!("cannot read {}: {error}; {remedy}", path.display())))
         }
     }
 }

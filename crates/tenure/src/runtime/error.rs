@@ -1,8 +1,8 @@
-//! What ends a node.
+//! The error that makes a node exit.
 
 use std::fmt;
 
-/// Why a node could not start, or had to end.
+/// The reason why a node could not start, or had to exit.
 #[derive(Debug)]
 pub struct StartError(pub String);
 

@@ -1,5 +1,5 @@
-//! What a server hears of other nodes: their reports, and the ends of their connections, of which
-//! [`tenure_core::failure_detector`] makes suspicions.
+//! Processes what a server receives from other nodes: status reports and closed connections.
+//! [`tenure_core::failure_detector`] uses these to decide which nodes are suspected.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,73 +18,74 @@ use tracing::{debug, info};
 use super::critical_task::Process;
 use crate::{read_model::ReadModel, records::sessions, status::NodeReport};
 
-/// How often a server at rest looks whether it is suspected itself.
+/// How often an idle server checks whether it is suspected itself.
 const AT_REST: Duration = Duration::from_secs(5);
 
-/// What comes from another node. `line` names a connection, and never two of them.
+/// An event received from another node. `line` is the unique ID of a connection.
 #[derive(Debug)]
 pub enum Heard {
-    /// How its flows are doing.
+    /// A status report about the node's flows.
     Report {
-        /// See above.
+        /// The ID of the connection that delivered the report.
         line: u64,
-        /// What it says.
+        /// The contents of the report.
         report: NodeReport,
     },
-    /// Another server finds that a node is gone.
+    /// Another server reports that a node's process is gone.
     Found(FailureReport),
-    /// The coordinator says how a catalog is doing.
+    /// The coordinator reports a catalog's status.
     Catalog(Box<CatalogStatus>),
-    /// A connection was closed by the other side, or by its kernel. Everything else that came over it was heard before.
+    /// The peer, or its kernel, closed a connection. All earlier messages on that connection have already been
+    /// delivered.
     Closed {
-        /// See above.
+        /// The ID of the closed connection.
         line: u64,
     },
 }
 
 /// How a server reaches the other nodes.
 pub trait Neighbours: Send + Sync {
-    /// Opens a connection to a node, and closes it.
+    /// Probes a node by opening a connection and closing it again.
     fn dial(&self, node: &Node) -> BoxFuture<'static, Dialed>;
-    /// Tells every other server, one-way.
+    /// Sends a failure report to every other server, without waiting for a response.
     fn tell(&self, failure: &FailureReport);
-    /// If that node led the store, another one is to do so now.
+    /// Triggers an immediate election if the given node was the store's leader.
     fn succeed(&self, node: &Node) -> BoxFuture<'static, ()>;
 }
 
-/// The nodes that are being dialed.
+/// The connection probes that are in progress.
 type Dials = FuturesUnordered<BoxFuture<'static, (Incarnation, Dialed)>>;
 
-/// A server, as far as it listens to others.
+/// The server task that receives status reports from other nodes and runs the failure detector.
 #[derive(Clone)]
 pub struct StatusListener {
-    /// Its name.
+    /// This server's name.
     pub me: NodeName,
-    /// Who writes in its node's name.
+    /// The ID of this process, as stored in its node record.
     pub holder: Holder,
-    /// Its clock, and where its tasks live.
+    /// Provides the clock and spawns tasks.
     pub world: Arc<dyn Process>,
-    /// Where suspicions are written down.
+    /// The store in which suspicions are recorded.
     pub store: Arc<dyn Store>,
-    /// What it knows of the cluster, which takes the report.
+    /// This server's view of the cluster, which receives the status reports.
     pub read_model: ReadModel,
-    /// The other nodes.
+    /// Connections to the other nodes.
     pub neighbours: Arc<dyn Neighbours>,
 }
 
 impl StatusListener {
-    /// Takes in what comes, for as long as the process lives.
+    /// Handles incoming events until the process exits.
     pub async fn listen(self, mut heard: mpsc::Receiver<Heard>) {
         let mut detector = FailureDetector::new(self.me.clone(), self.holder);
         let mut dials = Dials::new();
         loop {
             let again = self.world.sleep(if detector.is_busy() { AGAIN } else { AT_REST });
-            // In this order, so that a simulated server does the same in every run.
+            // Poll in a fixed order so that simulation runs are deterministic.
             let effect = tokio::select! {
                 biased;
                 heard = heard.recv() => match heard {
                     Some(heard) => self.hear(&mut detector, heard),
-                    // The store has stopped, and so will this process.
+                    // The store has shut down, and the process is about to exit.
                     None => std::future::pending().await,
                 },
                 Some((incarnation, how)) = dials.next() => detector.dialed(self.world.now(), incarnation, how),
@@ -121,7 +122,7 @@ impl StatusListener {
                 }
             }
             Effect::Tell(failure) => {
-                debug!(node = %failure.gone.node, "its connection was closed, and its host refuses another one");
+                debug!(node = %failure.gone.node, "a node closed its connection and its host refuses new ones; notifying the other servers");
                 self.neighbours.tell(&failure);
             }
             Effect::Suspect(incarnation, after) => {
@@ -134,7 +135,7 @@ impl StatusListener {
         }
     }
 
-    /// The record of that very life, while it is there.
+    /// Returns the node's record, if it still belongs to this incarnation.
     fn node(&self, incarnation: &Incarnation) -> Option<Arc<Node>> {
         self.read_model
             .snapshot()
@@ -143,23 +144,24 @@ impl StatusListener {
             .map(|node| Arc::clone(&node.value))
     }
 
-    /// Writes down whether a life is suspected, unless somebody has done so by then.
+    /// Sets or clears an incarnation's `suspected` flag after a delay, unless another server has done so by then.
     fn write(&self, incarnation: Incarnation, suspected: bool, after: Duration) {
         let decided = sessions::suspect(&incarnation, suspected, self.read_model.snapshot().records());
         let Some(txn) = decided else { return };
         let this = self.clone();
         self.world.spawn(Box::pin(async move {
             this.world.sleep(after).await;
-            // What was decided then, not anew: it may have been taken back since.
+            // Commit the original transaction instead of building a new one. Its guard fails if the suspicion was
+            // cleared in the meantime.
             if sessions::suspect(&incarnation, suspected, this.read_model.snapshot().records()).is_none() {
                 return;
             }
             match this.store.commit(txn).await {
                 Committed::Done(_) if suspected => {
-                    info!(node = %incarnation.node, "all servers find that its process is gone")
+                    info!(node = %incarnation.node, "all servers report that the node's process is gone; marked it as suspected")
                 }
-                Committed::Done(_) => info!(node = %incarnation.node, "it speaks, and is no longer suspected"),
-                other => debug!(node = %incarnation.node, %other, "a suspicion is not written down"),
+                Committed::Done(_) => info!(node = %incarnation.node, "node is responding again; suspicion cleared"),
+                other => debug!(node = %incarnation.node, %other, "cannot update the node's suspected flag in the store"),
             }
         }));
     }

@@ -1,4 +1,4 @@
-//! The flows and catalogs that a server was started with (`--flows`), applied as soon as the cluster takes them.
+//! Applies the flows and catalogs given with `--flows` as soon as the cluster accepts them.
 
 use std::{sync::Arc, time::Duration};
 
@@ -32,16 +32,17 @@ async fn catalog(server: &ServerBackend, document: CatalogDocument) {
     while let Err(refusal) = server.apply_catalog(document.clone()).await {
         if matches!(refusal, Refusal::OlderNode(_)) {
             if !std::mem::replace(&mut has_warned, true) {
-                warn!(%catalog, %refusal, "a catalog of --flows will be applied when the older nodes have left");
+                warn!(%catalog, error = %refusal, "cannot apply a catalog from --flows yet; waiting for the nodes on older releases to leave");
             }
         } else if !passes(&refusal) {
-            return error!(%catalog, %refusal, "a catalog of --flows was not applied");
+            return error!(%catalog, error = %refusal, "cannot apply a catalog from --flows; skipping it");
         }
         server.world.sleep(AGAIN).await;
     }
 }
 
-/// Applies flows. Those that an older node cannot read are retried if `awaits_older_nodes`, and else returned.
+/// Applies flows. Flows that an older node cannot read are retried if `awaits_older_nodes` is set, and returned
+/// otherwise.
 async fn flows(server: &ServerBackend, mut left: Vec<Spec>, awaits_older_nodes: bool) -> Vec<Spec> {
     let mut postponed = Vec::new();
     while !left.is_empty() {
@@ -52,24 +53,26 @@ async fn flows(server: &ServerBackend, mut left: Vec<Spec>, awaits_older_nodes: 
                 Ok(_) => (),
                 Err(Refusal::OlderNode(_)) if awaits_older_nodes => again.push(spec),
                 Err(refusal @ Refusal::OlderNode(_)) => {
-                    warn!(flow = %spec.id, %refusal, "a flow of --flows will be applied when the older nodes have left");
+                    warn!(flow = %spec.id, error = %refusal, "cannot apply a flow from --flows yet; waiting for the nodes on older releases to leave");
                     postponed.push(spec);
                 }
                 Err(refusal) if passes(&refusal) => again.push(spec),
-                Err(refusal) => error!(flow = %outcome.flow, %refusal, "a flow of --flows was not applied"),
+                Err(refusal) => {
+                    error!(flow = %outcome.flow, error = %refusal, "cannot apply a flow from --flows; skipping it")
+                }
             }
         }
         left = again;
         if !left.is_empty() {
             server.world.sleep(AGAIN).await;
         } else if postponed.is_empty() {
-            info!("the flows of --flows are applied");
+            info!("applied the flows from --flows");
         }
     }
     postponed
 }
 
-/// True if the same call may succeed later.
+/// Returns whether the same request may succeed if it is retried.
 fn passes(refusal: &Refusal) -> bool {
     matches!(refusal, Refusal::Unavailable(_) | Refusal::Unknown(_) | Refusal::Raced)
 }

@@ -9,29 +9,30 @@ use tokio::sync::{mpsc, watch};
 use super::critical_task::{self, Process};
 use crate::records::{decode_watch::inbox_input, keys};
 
-/// How long a watch that could not be opened waits before the next try.
+/// Delay before retrying after the watch could not be opened.
 const REOPEN_AFTER: Duration = Duration::from_millis(200);
 
-/// How long one that has ended waits for the next.
+/// Delay before reopening a watch that has ended.
 const NEXT_AFTER: Duration = Duration::from_millis(20);
 
-/// What the shell holds of the watch, and of the session's end.
+/// The node task's handle to the inbox watch. It also carries the session's lease and whether the session has been
+/// closed.
 pub struct Handle {
     reopen: watch::Sender<u64>,
     /// The lease of the current session.
     pub lease: watch::Sender<Option<LeaseId>>,
-    /// True once the session has been ended on purpose.
+    /// Whether the session has been closed deliberately.
     pub ended: watch::Sender<bool>,
 }
 
 impl Handle {
-    /// Drops the watch and opens another.
+    /// Drops the current watch and opens a new one.
     pub fn reopen(&self) {
         self.reopen.send_modify(|n| *n += 1);
     }
 }
 
-/// Watches the inbox of `node` for as long as the process lives.
+/// Watches the inbox of `node` until the process exits.
 pub fn start(
     world: &Arc<dyn Process>,
     store: Arc<dyn Store>,
@@ -39,7 +40,7 @@ pub fn start(
     to_node: mpsc::UnboundedSender<Input>,
 ) -> Handle {
     let (reopen, reopened) = watch::channel(0);
-    critical_task::spawn(world, "the inbox", run(Arc::clone(world), store, node.clone(), to_node, reopened));
+    critical_task::spawn(world, "the inbox watch", run(Arc::clone(world), store, node.clone(), to_node, reopened));
     Handle { reopen, lease: watch::Sender::new(None), ended: watch::Sender::new(false) }
 }
 
@@ -61,7 +62,7 @@ async fn run(
             let batch = tokio::select! {
                 biased;
                 batch = changes.next() => batch,
-                // A closed channel means that the node has ended, and this task with it.
+                // A closed channel means that the node has shut down, so this task exits too.
                 asked = reopened.changed() => if asked.is_err() { return } else { None },
             };
             let Some(batch) = batch else { break };
@@ -78,13 +79,13 @@ async fn run(
     }
 }
 
-/// The last revision that has been seen whole; a list that was not finished counts for nothing.
+/// Returns the latest revision whose changes have all been received. An unfinished initial listing does not count.
 pub fn note(seen: Option<Revision>, change: &Change) -> Option<Revision> {
     match change {
         Change::Begin => None,
         Change::Has(_) => seen,
         Change::Ready(at) | Change::At(at) => Some(*at),
-        // The rest of this commit may still come; `At` tells when it has.
+        // More changes from the same commit may follow. `Change::At` marks the end of the commit.
         Change::Put(_) | Change::Gone(..) => seen,
     }
 }

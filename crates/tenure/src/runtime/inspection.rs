@@ -30,58 +30,59 @@ use crate::{
 
 /// The pause between two rounds of checks.
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);
-/// The same while no check is open. Such a round only looks for flows that fail.
+/// The pause between rounds while no check is in progress. Such a round only looks for failing flows.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
-/// The pause before the store is asked again at the start.
+/// Delay before retrying the first read from the store at startup.
 const START_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// A flow's record is read again after this time, in case it was changed or removed.
 const DOCUMENT_MAX_AGE: Duration = Duration::from_secs(5);
-/// A new node checks the flows of so many other nodes.
+/// Number of other nodes whose flows a new node checks at startup.
 const SAMPLED_NODES: usize = 3;
 
-/// What a node's checks need.
+/// The dependencies of a node's self-checks.
 pub struct FitnessChecks {
     /// The node's name.
     pub me: NodeName,
-    /// Its record, as it opens its sessions.
+    /// The node record with which this node opens its sessions.
     pub record: Node,
-    /// The data path's threads, since checks use connectors.
+    /// Spawns tasks on the data path's threads, because the checks use connectors.
     pub world: Arc<dyn Process>,
     /// The coordination store.
     pub store: Arc<dyn Store>,
     /// The node's connectors.
     pub connectors: Connectors,
-    /// The node.
+    /// Handle to the local node.
     pub node: NodeHandle,
-    /// Adds what the process knows about its health apart from flows.
+    /// Adds health information about the process that is unrelated to flows.
     pub complete: Box<dyn Fn(SelfCheck) -> SelfCheck + Send + Sync>,
-    /// The latest results. None until the checks at the start are done.
+    /// The latest results, or `None` until the startup checks have finished.
     pub results: watch::Sender<Option<SelfCheck>>,
 }
 
 struct Rounds {
     parts: FitnessChecks,
     inspector: Inspector,
-    /// The documents of the flows that are being checked, and when each was read. None if a flow should not run.
+    /// The documents of the flows being checked, with the time at which each was read. The document is `None` if the
+    /// flow should not run.
     documents: BTreeMap<FlowId, (Moment, Option<Document>)>,
 }
 
 impl FitnessChecks {
-    /// Starts the checks, which run for as long as the process lives.
+    /// Starts the checks, which run until the process exits.
     pub fn start(self) {
         let (world, nodes) = (Arc::clone(&self.world), watch::Sender::<Mirror<ClusterState>>::default());
         let (store, prefixes) = (Arc::clone(&self.store), vec![keys::NODES.into()]);
-        let mut watcher = Watcher::new("the nodes' checks", world.clone(), store, prefixes, self.node.committed());
+        let mut watcher = Watcher::new("the nodes' self-checks", world.clone(), store, prefixes, self.node.committed());
         let known = nodes.subscribe();
-        critical_task::spawn(&world, "the watch of the nodes' checks", async move {
+        critical_task::spawn(&world, "the watch on the nodes' self-checks", async move {
             loop {
                 let events = watcher.next().await.into_iter().filter_map(decode_watch::watch_event);
                 nodes.send_modify(|mirror| events.for_each(|event| mirror.hear(event)));
             }
         });
         let rounds = Rounds { inspector: Inspector::new(self.me.clone()), parts: self, documents: BTreeMap::new() };
-        critical_task::spawn(&world, "the node's checks", rounds.run(known));
+        critical_task::spawn(&world, "the node's self-check task", rounds.run(known));
     }
 }
 
@@ -91,7 +92,7 @@ impl Rounds {
         let first = loop {
             match self.sample_the_cluster().await {
                 Ok(cluster) => break cluster,
-                Err(refusal) => debug!(%refusal, "cannot read the flows to check at the start; retrying"),
+                Err(refusal) => debug!(error = %refusal, "cannot read the flows for the startup checks; retrying"),
             }
             world.sleep(START_RETRY_INTERVAL).await;
         };
@@ -110,7 +111,7 @@ impl Rounds {
         }
     }
 
-    /// Chooses the checks at the start. Returns the nodes' records.
+    /// Selects the flows to check at startup, and returns the node records.
     async fn sample_the_cluster(&mut self) -> Result<ClusterState, Refusal> {
         let FitnessChecks { record, world, store, .. } = &self.parts;
         let mut cluster = ClusterState::default();
@@ -124,7 +125,7 @@ impl Rounds {
         Ok(cluster)
     }
 
-    /// The flows that the oldest nodes run, and that this node could be given.
+    /// Returns the flows that run on the oldest nodes and could also be assigned to this node.
     async fn sample(&self, cluster: &ClusterState) -> Result<Vec<Arc<InboxOrder>>, Refusal> {
         let FitnessChecks { me, record, world, store, .. } = &self.parts;
         let mut peers: Vec<_> =
@@ -141,8 +142,8 @@ impl Rounds {
         Ok(orders.filter(|order| could_get(&order.flow)).map(Arc::new).collect())
     }
 
-    /// A node is not fit just because the one flow that it checked has been stopped or changed. Such a check goes on with
-    /// another flow of the same needs, and ends only if there is none.
+    /// Replaces failed checks whose flow has been stopped or changed, since that alone does not make the node fit. Such
+    /// a check continues with another flow that has the same needs, and ends only if there is none.
     async fn replace_obsolete(&mut self, results: &mut Vec<(Needs, CheckResult)>, cluster: &ClusterState) {
         let mut failures = self.inspector.report().failures;
         failures
@@ -187,14 +188,15 @@ impl Rounds {
         match (before.as_ref().and_then(SelfCheck::own_fault), fault) {
             (None, Some(failure)) => error!(
                 flow = %failure.flow, reason = %failure.reason,
-                "this node cannot run a flow that other nodes can; it is not ready, and gives back such flows"
+                "this node cannot run a flow that other nodes can run; marking it not ready and releasing \
+                 the affected flows"
             ),
-            (Some(_), None) => info!("this node's checks pass again; it takes flows"),
+            (Some(_), None) => info!("this node passes its self-checks again and is accepting flows"),
             _ => (),
         }
     }
 
-    /// While the store is unavailable, the documents that were read earlier are used.
+    /// Reloads outdated flow documents. While the store is unavailable, the cached ones stay in use.
     async fn read_documents(&mut self, subjects: &[Subject]) {
         let (world, store) = (&*self.parts.world, &*self.parts.store);
         self.documents.retain(|flow, _| subjects.iter().any(|subject| subject.flow == *flow));
@@ -229,7 +231,7 @@ impl Rounds {
         ))
     }
 
-    /// Writes the results into the node's record if they differ from it. A failed write is repeated in the next round.
+    /// Writes the results to the node's record if they have changed. A failed write is retried in the next round.
     async fn publish(&self, cluster: &ClusterState) {
         let FitnessChecks { me, record, world, store, results, .. } = &self.parts;
         let self_check = results.borrow().clone();

@@ -1,4 +1,4 @@
-//! The store in a database, as a node starts and finds it.
+//! Starts, or connects to, a store that is kept in an external database.
 
 mod admission;
 mod reach;
@@ -28,18 +28,18 @@ use crate::{
 use waiting::WaitReporter;
 pub use workers::remote;
 
-/// How often it is looked which servers there are.
+/// How often to refresh the list of servers.
 const LOOK: Duration = Duration::from_millis(200);
-/// After so many looks, 30 s, the database no longer names a server that is gone.
+/// Number of polls (30 s in total) after which the database no longer lists a server that is gone.
 const GONE: u32 = 150;
 
 /// A server whose store is in a database.
 pub struct JournalServer {
     /// The store.
     pub journal: Journal,
-    /// The kind of its database.
+    /// The kind of database, such as PostgreSQL or DynamoDB.
     pub kind: &'static str,
-    /// Where it is, for people.
+    /// Human-readable location of the store: the database server and table.
     pub place: String,
     /// How this server reaches others.
     pub transport: Arc<dyn Transport>,
@@ -47,11 +47,11 @@ pub struct JournalServer {
 }
 
 impl JournalServer {
-    /// Starts a server. The application's frames go to the inbox's other end. While the start waits, `waiting` receives
-    /// the reason.
+    /// Starts a server. Status reports and other application frames from peers arrive in the returned inbox. If the
+    /// start is delayed, `waiting` is called with the reason.
     ///
     /// # Errors
-    /// What keeps it from starting, with the remedy.
+    /// The server cannot be started. The message includes the remedy.
     pub async fn start(
         options: &config::Config,
         database: &config::JournalDatabase,
@@ -64,7 +64,7 @@ impl JournalServer {
             ErrorKind::AddrInUse => {
                 StartError(format!("the peer address {peer} is in use by another process; choose another with --peer"))
             }
-            _ => StartError(format!("the peer address {peer}: {error}")),
+            _ => StartError(format!("cannot listen on the peer address {peer}: {error}")),
         })?;
         let addr = options.told(listener.addr().map_err(|error| StartError(error.to_string()))?);
         let mut waiting = WaitReporter::new(waiting);
@@ -96,13 +96,13 @@ impl JournalServer {
         Ok((server, inbox))
     }
 
-    /// The peer addresses of the servers but this one.
+    /// Returns the peer addresses of all other servers.
     pub fn others(&self) -> BTreeSet<String> {
         let me = self.journal.server().addr;
         self.journal.servers().into_iter().map(|server| server.addr).filter(|addr| *addr != me).collect()
     }
 
-    /// Another server that others would look for where this one is.
+    /// Returns the name of another server that advertises the same address as this one.
     fn namesake(&self) -> Option<String> {
         let me = self.journal.server();
         self.journal
@@ -112,7 +112,7 @@ impl JournalServer {
             .map(|s| s.name)
     }
 
-    /// Ends all connections of others to this server.
+    /// Closes all incoming connections from other nodes.
     pub async fn shutdown(&self) {
         let gate = self.gate.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(gate) = gate {
@@ -129,8 +129,8 @@ async fn keep_up(server: std::sync::Weak<JournalServer>, notifier: Arc<Notifier>
         looks = if namesake.is_some() { looks + 1 } else { 0 };
         if let Some(other) = namesake.filter(|_| looks == GONE) {
             warn!(
-                "server {other} gives the same address as this one, {}, so they cannot reach each other; let each say \
-                 its own with --peer or --advertise",
+                "server {other} advertises the same address as this one, {}, so they cannot reach each \
+                 other; give each server its own address with --peer or --advertise",
                 server.journal.server().addr
             );
         }
@@ -154,14 +154,16 @@ pub fn raft_timing(timing: &Timing) -> RaftTiming {
     }
 }
 
-/// Sessions that a database has forgotten are over, by any clock, before anybody is served again.
+/// Returns the recovery settings for a database that has lost commits. They ensure that the lost sessions have expired
+/// on every node's clock before requests are served again.
 fn recovery(timing: &Timing) -> Recovery {
     Recovery {
         silence: engine::longest_session(timing),
         clock: engine::clock,
         begin: |all, clock| {
             let mut commits = restore::begin_again(all, clock).map_err(|unreadable| unreadable.to_string())?;
-            // Servers write this when they start, and these have started. It is refused if it is there.
+            // Servers create the cluster record at startup, but these servers are already running. The commit is
+            // rejected if the record still exists.
             commits.push(lineage::found(data_dir::draw_holder().to_string(), clock));
             Ok(commits)
         },

@@ -1,4 +1,4 @@
-//! How a process leaves on purpose: everything is handed over first.
+//! Graceful shutdown of a node, which hands over its roles and flows before it exits.
 
 use std::{future::Future, sync::Arc, time::Duration};
 
@@ -9,28 +9,28 @@ use tenure_store::Store;
 use super::{coordinator::CoordinatorHandle, critical_task::Process, node::NodeHandle};
 use crate::records::{decode_watch, keys};
 
-/// How often a leaving node looks whether somebody is still there to take its flows.
+/// How often a leaving node checks whether any other node can still take its flows.
 const LOOK_FOR_HEIRS: Duration = Duration::from_millis(300);
-/// And how long the store may take to say so.
+/// Timeout for reading the possible successors from the store.
 const HEIRS_PATIENCE: Duration = Duration::from_secs(2);
 
-/// A process that was told to end.
+/// A process that is shutting down gracefully.
 pub struct Leaving {
-    /// Its node's name.
+    /// The node's name.
     pub me: NodeName,
-    /// Its clock.
+    /// Provides the clock.
     pub world: Arc<dyn Process>,
     /// The coordination store.
     pub store: Arc<dyn Store>,
-    /// Its node.
+    /// Handle to the local node.
     pub node: NodeHandle,
-    /// Its coordinator, if it is a server.
+    /// Handle to the coordinator task, if the node is a server.
     pub coordinator: Option<CoordinatorHandle>,
 }
 
 impl Leaving {
-    /// The store's leadership goes first (`transfer`), then the office, then the flows. Ends when the
-    /// session has.
+    /// Hands over the store's leadership (by awaiting `transfer`), then coordinator leadership, and then the flows.
+    /// Returns once the session has ended.
     pub async fn hand_over(self, transfer: impl Future<Output = ()>) {
         let heirs = self.heirs().await;
         if heirs.server {
@@ -41,8 +41,8 @@ impl Leaving {
         }
         self.node.leave(!heirs.holder);
         let mut status = self.node.status();
-        // Others may leave after us, and the store may go: once nobody is there to take a flow, or to say
-        // so, the flows are let go instead.
+        // Other nodes may leave after this one, and the store may become unavailable. Once no node can take the flows,
+        // or the store cannot confirm that one can, release them instead.
         while self.world().within(LOOK_FOR_HEIRS, status.wait_for(|status| status.left)).await.is_none() {
             if !self.heirs().await.holder {
                 self.node.leave(true);
@@ -50,7 +50,7 @@ impl Leaving {
         }
     }
 
-    /// Asks the store; if it does not answer, nobody can be counted on.
+    /// Reads from the store which nodes could take over. If the store does not respond, assumes that there are none.
     async fn heirs(&self) -> Successors {
         let asked = self.store.read(vec![keys::NODES.into(), keys::CORDONS.into()]);
         let timeout = self.store.scale_timeout(HEIRS_PATIENCE);
@@ -71,11 +71,11 @@ impl Leaving {
     }
 }
 
-/// Who could take over what a leaving node has.
+/// The kinds of nodes that are available to take over from a leaving node.
 #[derive(Clone, Copy, Default)]
 struct Successors {
-    /// Another server, which could coordinate.
+    /// Whether there is another server, which could become the coordinator.
     server: bool,
-    /// Another node that takes flows.
+    /// Whether there is another node that accepts flows.
     holder: bool,
 }

@@ -1,4 +1,4 @@
-//! One read of a catalog: the rows of its source, made into flow documents with sealed secrets.
+//! Reads a catalog once, and turns the rows of its source into flow documents with sealed secrets.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,11 +10,11 @@ use tenure_core::{
 
 use crate::documents::Template;
 
-/// A source that takes longer has not answered.
+/// Timeout for reading all rows from a catalog's source.
 const READ_WITHIN: Duration = Duration::from_secs(60);
-/// A hundred thousand rows take seconds, so feeds get the thread after so many.
+/// Number of rows to process before yielding the thread to the feeds. A hundred thousand rows take seconds.
 const ROWS_AT_ONCE: usize = 500;
-/// The size of all documents of one list, as JSON. A long template multiplies a short list.
+/// Maximum total size of one catalog's flow documents, as JSON. A large template can make even a short list exceed it.
 const MAX_FLOW_BYTES: usize = 160 * 1024 * 1024;
 
 /// Reads catalogs.
@@ -22,23 +22,23 @@ const MAX_FLOW_BYTES: usize = 160 * 1024 * 1024;
 pub struct Lister {
     /// The clock.
     pub world: Arc<dyn World>,
-    /// The sources.
+    /// Reads rows from catalog sources.
     pub rows: Arc<dyn RowReader>,
 }
 
 impl Lister {
-    /// The whole list, or why not.
+    /// Reads the catalog's complete list, or returns the reason why that failed.
     pub(super) async fn list(&self, mut catalog: CatalogDocument, keyring: &Keyring) -> Result<Listing, String> {
         keyring.open(&mut catalog);
         if catalog.has_secret(Secret::is_sealed) {
-            return Err("no key of this cluster opens the catalog's secrets; apply it again".to_owned());
+            return Err("this cluster's keys cannot decrypt the catalog's secrets; apply the catalog again".to_owned());
         }
         let template = Template::new(&catalog).map_err(|problems| problems[0].to_string())?;
         let read = self.world.within(READ_WITHIN, self.rows.read(&catalog.from)).await;
-        let rows = read.ok_or_else(|| format!("the list was not read within {READ_WITHIN:?}"))??;
+        let rows = read.ok_or_else(|| format!("timed out after {READ_WITHIN:?} reading the list"))??;
         if let Some(column) = template.unknown_column(rows.rows()) {
             let hint = if rows.format == Some(RowFormat::Csv) { "; the first line must name the columns" } else { "" };
-            return Err(format!("no row has the column {column}, which `where` asks for{hint}"));
+            return Err(format!("no row has the column {column}, which `where` refers to{hint}"));
         }
         let (mut listing, format, mut bytes) = (Listing::default(), rows.format, 0);
         listing.notices = template.notices(rows.rows());
@@ -52,7 +52,7 @@ impl Lister {
             if bytes > MAX_FLOW_BYTES {
                 let most = MAX_FLOW_BYTES >> 20;
                 return Err(format!(
-                    "the flows of this list have more than {most} MiB; shorten the template, or split the list"
+                    "the flow documents for this list exceed {most} MiB; shorten the template, or split the list"
                 ));
             }
             if let Some(former) = former {

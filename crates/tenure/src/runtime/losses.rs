@@ -19,10 +19,10 @@ use crate::{
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
-/// How many conflicts of a write-back are logged by name.
+/// Maximum number of write-back conflicts that are logged individually.
 const MAX_LOGGED_CONFLICTS: usize = 100;
 
-/// Handles every loss that this server notices. Returns at once unless the store is in a database.
+/// Handles every data loss that this server detects. Returns immediately unless the store is in an external database.
 pub(super) async fn watch(server: Arc<ServerBackend>) {
     let Engine::Journal(engine) = &server.engine else { return };
     let backups = Backups::of(&server);
@@ -30,13 +30,17 @@ pub(super) async fn watch(server: Arc<ServerBackend>) {
         if let Some(before) = engine.journal.take_lost()
             && let Err(refusal) = handle(&backups, Arc::new(before)).await
         {
-            error!("cannot recover what the store has lost: {refusal}; import a backup, or apply the documents again");
+            error!(
+                "cannot recover the records that the store has lost: {refusal}; import a backup, or apply the \
+                 documents again"
+            );
         }
         server.world.sleep(POLL_INTERVAL).await;
     }
 }
 
-/// `before` is this server's copy of the store from before the loss.
+/// Records one data loss, and writes the records back if the store was emptied. `before` is this server's copy of the
+/// store from before the loss.
 pub(super) async fn handle(backups: &Backups, before: Arc<Snapshot>) -> Result<(), Refusal> {
     if !retry(backups, || record(backups, &before)).await? {
         return Ok(());
@@ -55,7 +59,7 @@ pub(super) async fn handle(backups: &Backups, before: Arc<Snapshot>) -> Result<(
     Ok(())
 }
 
-/// Records the loss unless another server has. Returns true if the records have to be written back.
+/// Records the loss, unless another server already has. Returns whether the records have to be written back.
 async fn record(backups: &Backups, before: &Arc<Snapshot>) -> Result<bool, Refusal> {
     let (before, now) = (Arc::clone(before), backups.read(losses::prefixes()).await?);
     let losses::LossPlan { txn, flows, catalogs, needs_write_back } =
@@ -65,7 +69,7 @@ async fn record(backups: &Backups, before: &Arc<Snapshot>) -> Result<bool, Refus
     if needs_write_back {
         error!(flows, catalogs, "the store was emptied; writing its flows and catalogs back from this server's copy");
     } else if flows + catalogs > 0 {
-        error!(flows, catalogs, "the store has lost recent changes of flows or catalogs; repeat those changes");
+        error!(flows, catalogs, "the store has lost recent changes to flows or catalogs; make those changes again");
     }
     Ok(needs_write_back)
 }
@@ -87,7 +91,7 @@ async fn write_back(backups: &Backups, before: &Arc<Snapshot>) -> Result<ImportV
     Ok(written)
 }
 
-/// Repeats a step for as long as its error is temporary.
+/// Retries a step for as long as it fails with a transient error.
 async fn retry<T, F>(backups: &Backups, step: impl Fn() -> F) -> Result<T, Refusal>
 where
     F: Future<Output = Result<T, Refusal>>,
@@ -95,7 +99,7 @@ where
     loop {
         match step().await {
             Err(refusal @ (Refusal::Unavailable(_) | Refusal::Unknown(_) | Refusal::Raced)) => {
-                debug!("cannot handle the store's loss yet: {refusal}; retrying in {RETRY_INTERVAL:?}");
+                debug!("cannot handle the store's data loss yet: {refusal}; retrying in {RETRY_INTERVAL:?}");
             }
             result => return result,
         }

@@ -1,4 +1,4 @@
-//! The node's own counters, as Prometheus reads them.
+//! The node's Prometheus metrics.
 
 use std::sync::{
     Arc,
@@ -10,56 +10,68 @@ use prometheus_client::{
     registry::Registry,
 };
 
-/// Counters that several parts of a node raise. Clones share them.
+/// Metrics that several parts of a node update. Clones share the same values.
 #[derive(Clone, Default)]
 pub struct Metrics {
-    /// Records settled by flows that have ended or that run now, as of the last look.
+    /// Records committed by past and current pipelines, as of the latest poll.
     pub settled: Counter<u64, AtomicU64>,
-    /// Bytes received.
+    /// Bytes received from sources.
     pub bytes: Counter<u64, AtomicU64>,
-    /// Bad records kept aside.
+    /// Bad records that were rejected.
     pub rejected: Counter<u64, AtomicU64>,
-    /// Records dropped because they were stored before.
+    /// Records dropped as duplicates of records already stored.
     pub repeated: Counter<u64, AtomicU64>,
     /// Records that `where` filtered out.
     pub filtered: Counter<u64, AtomicU64>,
-    /// Flows in this node's hand.
+    /// Flows that this node holds.
     pub flows: Gauge<i64, AtomicI64>,
-    /// Of these, running.
+    /// Held flows that are running.
     pub running: Gauge<i64, AtomicI64>,
     /// Pipelines started.
     pub starts: Counter<u64, AtomicU64>,
     /// Pipelines that failed.
     pub failures: Counter<u64, AtomicU64>,
-    /// Times that a sink refused a write of this node because a newer holder had claimed.
+    /// Number of times a sink rejected this node's write because a newer holder had claimed the fence.
     pub fenced: Counter<u64, AtomicU64>,
     /// 1 while the node's session is live.
     pub live: Gauge<i64, AtomicI64>,
-    /// Commits of this node to the coordination store.
+    /// Commits that this node has sent to the store.
     pub commits: Counter<u64, AtomicU64>,
 }
 
 impl Metrics {
-    /// A registry that shows these.
+    /// Returns a registry that exposes these metrics.
     pub fn registry(&self) -> Registry {
         let mut registry = Registry::with_prefix("tenure");
-        registry.register("records_settled", "Records durable in their sink", self.settled.clone());
+        registry.register("records_settled", "Records durably committed to their sink", self.settled.clone());
         registry.register("bytes_received", "Bytes received from sources", self.bytes.clone());
-        registry.register("records_rejected", "Bad records kept aside", self.rejected.clone());
-        registry.register("records_repeated", "Records dropped because they were stored before", self.repeated.clone());
-        registry.register("records_filtered", "Records that a flow filtered out", self.filtered.clone());
-        registry.register("flows_held", "Flows in this node's hand", self.flows.clone());
+        registry.register(
+            "records_rejected",
+            "Bad records that were rejected and not written to their destination",
+            self.rejected.clone(),
+        );
+        registry.register(
+            "records_repeated",
+            "Records dropped as duplicates of records already stored",
+            self.repeated.clone(),
+        );
+        registry.register("records_filtered", "Records dropped by a flow's filter", self.filtered.clone());
+        registry.register("flows_held", "Flows that this node currently holds", self.flows.clone());
         registry.register("flows_running", "Flows whose source is open on this node", self.running.clone());
         registry.register("pipeline_starts", "Pipelines started", self.starts.clone());
         registry.register("pipeline_failures", "Pipelines that failed", self.failures.clone());
-        registry.register("writes_fenced", "Pipelines ended by a newer holder's fence", self.fenced.clone());
-        registry.register("session_live", "1 while the session is live", self.live.clone());
-        registry.register("store_commits", "Commits sent to the coordination store", self.commits.clone());
+        registry.register(
+            "writes_fenced",
+            "Pipelines that stopped because a newer holder had claimed the sink's fence",
+            self.fenced.clone(),
+        );
+        registry.register("session_live", "1 if this node's session is live, otherwise 0", self.live.clone());
+        registry.register("store_commits", "Commits sent to the cluster's store", self.commits.clone());
         registry
     }
 }
 
-/// A store that counts the commits sent through it, and gives its callers the node's timeouts.
+/// A store wrapper that counts commits and scales its callers' timeouts with the node's RPC timeout.
 pub struct Metered {
     inner: Arc<dyn tenure_store::Store>,
     metrics: Metrics,
@@ -67,7 +79,7 @@ pub struct Metered {
 }
 
 impl Metered {
-    /// Counts what goes to `inner`.
+    /// Wraps `inner` so that its commits are counted.
     pub fn over(
         inner: Arc<dyn tenure_store::Store>,
         metrics: Metrics,

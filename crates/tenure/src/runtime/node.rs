@@ -1,4 +1,4 @@
-//! The shell around the node machine: performs its effects and tells it what came of them.
+//! The task that drives the node state machine. It performs the machine's effects and feeds the results back as inputs.
 
 mod fences;
 mod queries;
@@ -31,57 +31,58 @@ use super::{
 };
 use crate::records::{core_revision, handover, lineage, sessions};
 
-/// Time is looked at this often; faster while flows wait for their turn to start.
+/// How often the node checks its timers. The shorter interval applies while flows are queued to start.
 const TICK: Duration = Duration::from_millis(50);
 const TICK_STARTING: Duration = Duration::from_millis(10);
-/// A strict flow that does not end is noticed in three looks: that the session is doubtful, that the pipeline
-/// is still there, that it is there for good. What they and the last words take is in the stop budget.
+/// Detecting a strict flow that fails to stop takes three ticks: one to see that the session is unconfirmed, one to see
+/// that the pipeline is still running, and one to declare it stuck. Those ticks and the final log flush must fit in the
+/// stop budget.
 const _: () = assert!(
     STUCK_AFTER_STRICT.as_millis() + 3 * TICK.as_millis() + stderr::LAST_WORDS.as_millis() <= ABORT_MAX.as_millis()
 );
-/// How many inputs are taken in one go.
+/// Maximum number of inputs handled in one iteration of the node loop.
 const INPUTS_AT_ONCE: usize = 1024;
-/// How long the cluster's lineage may take to rise before that is tried again.
+/// Timeout for one attempt to raise the cluster's lineage.
 const LINEAGE_PATIENCE: Duration = Duration::from_secs(3);
 
-/// What a node shows of itself, as it changes.
+/// The current status of a node, as published to other tasks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NodeStatus {
-    /// Its session, while it has one.
+    /// The node's session, if it has one.
     pub session: Option<SessionId>,
-    /// May it act?
+    /// Whether the session is live, unconfirmed or lost, which decides whether the node may act.
     pub standing: Standing,
-    /// True once it has handed everything over and ended its session.
+    /// Whether the node has handed everything over and closed its session.
     pub left: bool,
 }
 
-/// What a node is made of.
+/// The components needed to start a node.
 pub struct NodeParts {
     /// The clock and the threads of the control path.
     pub world: Arc<dyn Process>,
-    /// Its name.
+    /// The node's name.
     pub name: NodeName,
-    /// What it says of itself in the store.
+    /// The record that the node publishes in the store.
     pub record: Node,
-    /// The session protocol's numbers.
+    /// The timing parameters of the session protocol.
     pub timing: Timing,
-    /// The machine's setup.
+    /// The configuration of the node state machine.
     pub setup: Setup,
     /// The coordination store.
     pub store: Arc<dyn Store>,
-    /// Where pipelines run.
+    /// Runs the node's pipelines.
     pub pipelines: Pipelines,
-    /// What the machine's answers arrive by; the sending half is in `pipelines` already.
+    /// Receives inputs for the state machine. `pipelines` already has a sender for this channel.
     pub inputs: mpsc::UnboundedReceiver<Input>,
-    /// The sending half.
+    /// The sending half of `inputs`.
     pub to_node: mpsc::UnboundedSender<Input>,
-    /// Where reports go.
+    /// Sends status reports to the servers.
     pub reporter: Reporter,
-    /// The results of its checks, if it runs any. It opens no session before it has the first ones.
+    /// The results of the node's self-checks, if it runs any. The node opens no session until the first results arrive.
     pub self_check: Option<watch::Receiver<Option<SelfCheck>>>,
 }
 
-/// A running node, from outside.
+/// Handle to a running node.
 #[derive(Clone)]
 pub struct NodeHandle {
     to_node: mpsc::UnboundedSender<Input>,
@@ -92,23 +93,23 @@ pub struct NodeHandle {
 }
 
 impl NodeHandle {
-    /// The lease of its current (or last) session.
+    /// Returns the lease of the node's current or most recent session.
     pub fn lease(&self) -> Option<LeaseId> {
         *self.lease.borrow()
     }
 
-    /// The latest revision that a renewal has proved to be committed.
+    /// Returns a watch on the latest revision that a lease renewal has shown to be committed.
     pub fn committed(&self) -> watch::Receiver<Revision> {
         self.committed.clone()
     }
 
-    /// Asks it to hand everything over and end. `alone` if no other node could take a flow.
+    /// Makes the node hand over its flows and shut down. Set `alone` if no other node can take them.
     pub fn leave(&self, alone: bool) {
-        // A node that has ended needs no telling.
+        // The send only fails if the node has already shut down.
         drop(self.to_node.send(Input::Leave { alone }));
     }
 
-    /// Its status, as it changes.
+    /// Returns a watch on the node's status.
     pub fn status(&self) -> watch::Receiver<NodeStatus> {
         self.status.clone()
     }
@@ -128,7 +129,7 @@ pub fn start(parts: NodeParts) -> NodeHandle {
             drop(answers.send(Input::Committed(flow, revision, answer)));
         },
     );
-    critical_task::spawn(&world, "the outbox", outbox);
+    critical_task::spawn(&world, "the outbox task", outbox);
     let inbox = inbox::start(&world, Arc::clone(&parts.store), &parts.name, parts.to_node.clone());
     let (committed_out, committed) = watch::channel(Revision(0));
     let (queries, asked) = mpsc::unbounded_channel();
@@ -155,7 +156,7 @@ pub fn start(parts: NodeParts) -> NodeHandle {
         status: status_out,
         committed: committed_out,
     };
-    critical_task::spawn(&world, "the node's loop", shell.run(parts.inputs, asked));
+    critical_task::spawn(&world, "the node task", shell.run(parts.inputs, asked));
     handle
 }
 
@@ -189,7 +190,7 @@ impl Shell {
         let mut batch = Vec::new();
         loop {
             let tick = if self.machine.is_starting() { TICK_STARTING } else { TICK };
-            // Either inputs came or time passed; both are the same to what follows.
+            // The rest of the loop is the same whether inputs arrived or the timeout expired.
             let _either = self.world().within(tick, inputs.recv_many(&mut batch, INPUTS_AT_ONCE)).await;
             for input in batch.drain(..) {
                 self.step(input);
@@ -211,7 +212,7 @@ impl Shell {
         }
         for effect in self.machine.step(self.world.now(), input) {
             if !matches!(effect, Effect::Report(_) | Effect::Validity(_) | Effect::Renew(_)) {
-                debug!(%effect, "node");
+                debug!(%effect, "node is performing an action");
             }
             self.perform(effect);
         }
@@ -226,7 +227,7 @@ impl Shell {
         self.status.send_if_modified(|status| {
             let changed = *status != now;
             if changed && status.standing != now.standing && !now.left {
-                info!(standing = %now.standing, session = ?now.session.map(|s| s.0), "session");
+                info!(standing = %now.standing, session = ?now.session.map(|s| s.0), "session state changed");
             }
             *status = now;
             changed
@@ -238,16 +239,19 @@ impl Shell {
             Effect::OpenSession => self.open_session(),
             Effect::Renew(_) => self.renew(),
             Effect::ReopenInbox => {
-                warn!("the inbox's watch is behind what the store has committed; opening it again");
+                warn!("the watch on this node's inbox has fallen behind the store; reopening it");
                 self.inbox.reopen();
             }
             Effect::Validity(until) => self.validity.set(until),
             Effect::Start(flow, token, order, fenced_before) => self.start_flow(flow, token, &order, fenced_before),
             Effect::Halt { flow, token, flush, by } => self.pipelines.halt(flow, token, flush, by),
             Effect::Abort(flow) => self.world.end(&format!(
-                "the pipeline of {flow} blocks its thread and does not end, and no other node may read that flow meanwhile"
+                "the pipeline of {flow} is blocking its thread and cannot be stopped, and no other node may \
+                 run that flow until it stops"
             )),
-            Effect::CloseFence(flow, token, order, fenced_before) => self.close_fence(flow, token, &order, fenced_before),
+            Effect::CloseFence(flow, token, order, fenced_before) => {
+                self.close_fence(flow, token, &order, fenced_before)
+            }
             Effect::HandOver(flow, order, revision, fenced_before) => {
                 let txn = handover::hand_over(&flow, &order, revision, fenced_before);
                 let txn = txn.unwrap_or_else(|| handover::release(&flow, &order, revision, fenced_before));
@@ -287,7 +291,7 @@ impl Shell {
     }
 
     fn tell(&self, input: Input) {
-        // The loop that reads it ends with the process only.
+        // The receiving loop runs until the process exits, so a failed send can be ignored.
         drop(self.to_node.send(input));
     }
 
@@ -301,8 +305,8 @@ impl Shell {
         let beat = self.pulse.listen(self.world.now());
         if beat == Beat::Stopped {
             error!(
-                "no thread of the data path has taken a turn for {} s, because pipelines block them: this node's session \
-                 is not renewed, so that others take its flows over",
+                "pipelines have blocked all data threads for {} s; no longer renewing this node's session so \
+                 that other nodes take over its flows",
                 SILENCE_MAX.as_secs()
             );
         }
@@ -336,13 +340,13 @@ impl Shell {
                 Some(sessions::Opened::InUse { by }) => {
                     error!(
                         node = %name, api = %by.api,
-                        "another process holds this node's name; this one waits until that session has ended. \
-                         If both are meant to run, give one another --name"
+                        "another process is using this node name; waiting for its session to end. If both \
+                         processes should run, give one of them a different --name"
                     );
                     Input::SessionFailed
                 }
                 Some(sessions::Opened::Unavailable(why)) => {
-                    debug!(why, "no session yet");
+                    debug!(why, "cannot open a session yet; retrying");
                     Input::SessionFailed
                 }
                 None => Input::SessionFailed,
@@ -365,7 +369,8 @@ impl Shell {
                 Some(Ok(Renewal::Alive { committed })) => Input::Renewed { sent, committed: core_revision(committed) },
                 Some(Ok(Renewal::Gone)) => {
                     warn!(
-                        "the store says that this node's session has ended; its flows stop and a new session is opened"
+                        "the store reports that this node's session has ended; stopping its flows and \
+                         opening a new session"
                     );
                     Input::SessionGone
                 }
@@ -403,9 +408,7 @@ impl Shell {
                 match world.within(store.scale_timeout(Duration::from_secs(2)), store.revoke(lease)).await {
                     Some(Committed::Done(_) | Committed::Refused(_)) => (),
                     Some(Committed::Unavailable(_) | Committed::Unknown(_)) | None => {
-                        warn!(
-                            "the store could not be told that this node's session has ended; it will run out by itself"
-                        );
+                        warn!("cannot close this node's session in the store; it will expire automatically");
                     }
                 }
             }
@@ -415,17 +418,18 @@ impl Shell {
 
     // --- flows ---------------------------------------------------------------------------------
 
-    /// The lineage first: the next owner's token is made of it as soon as the flow is let go.
+    /// Raises the cluster's lineage above that of `stored`, then releases the flow. The order matters, because the next
+    /// holder's fencing token takes its lineage from the cluster as soon as the flow is released.
     fn outgrow(&self, letter: FlowWrite, stored: Token) {
         let (store, letters, to_node) = (Arc::clone(&self.store), self.letters.clone(), self.to_node.clone());
         let world: Arc<dyn World> = self.world.clone();
         self.world.spawn(Box::pin(async move {
             let timeout = store.scale_timeout(LINEAGE_PATIENCE);
             let raised = world.within(timeout, lineage::outgrow(&*store, stored.lineage)).await;
-            match raised.unwrap_or_else(|| Err(Unavailable { why: "the store did not answer".to_owned() })) {
+            match raised.unwrap_or_else(|| Err(Unavailable { why: "timed out waiting for the store".to_owned() })) {
                 Ok(()) => drop(letters.send(letter)),
                 Err(Unavailable { why }) => {
-                    warn!(flow = %letter.flow, %stored, why, "the flow cannot take its sink over yet; it is tried again");
+                    warn!(flow = %letter.flow, %stored, why, "cannot raise the cluster's lineage so that the flow can take over its sink; retrying");
                     drop(to_node.send(Input::Committed(letter.flow, letter.revision, CommitResult::NotNow)));
                 }
             }
@@ -443,7 +447,8 @@ impl Shell {
                 let reason = Reason::new(
                     Code::SinkRefuses,
                     format!(
-                        "this release of Tenure does not accept the stored document: {detail}; apply a corrected one"
+                        "this release of Tenure cannot run the stored flow document: {detail}; apply a \
+                         corrected document"
                     ),
                 );
                 self.tell(Input::Exited(flow, token, tenure_core::flow::Exit::Failed(reason)));

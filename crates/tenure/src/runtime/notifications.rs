@@ -1,4 +1,4 @@
-//! What the coordinator's server does about transfers that have ended: it tells their control plane, and removes old ones.
+//! Handles finished transfers on the coordinator's server: notifies their control plane, and removes old ones.
 
 use std::{sync::Arc, time::Duration};
 
@@ -20,7 +20,7 @@ use crate::records::{requests, transfers};
 const TICK: Duration = Duration::from_millis(250);
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 
-/// Runs for as long as the process lives. `send` tries one notification once.
+/// Runs until the process exits. `send` makes one attempt to deliver a notification.
 pub async fn notify(server: Arc<ServerBackend>, send: impl Fn(Notification) -> BoxFuture<'static, Delivery> + Send) {
     let (mut notifier, mut under_way, mut tick) =
         (NotificationSchedule::default(), FuturesUnordered::new(), server.world.sleep(TICK));
@@ -48,14 +48,14 @@ pub async fn notify(server: Arc<ServerBackend>, send: impl Fn(Notification) -> B
 
 fn mark(server: &ServerBackend, flow: &FlowId, delivery: Delivery) {
     if delivery != Delivery::Accepted {
-        warn!(%flow, "the control plane has refused for a minute to hear that a transfer is complete; it is told no more");
+        warn!(%flow, "the control plane has rejected a transfer's completion notification for a minute; giving up");
     }
     let known = server.read_model.snapshot();
     let found = Records::find(known.records(), flow).and_then(FoundTransfer::of);
     commit(server, found.map(|found| requests::put_flow(flow, Some(found.at), &found.notified())));
 }
 
-/// Nobody waits for it: what is not written is found to be due again.
+/// Commits in the background. If the commit fails, a later tick finds that the work is still due.
 fn commit(server: &ServerBackend, txn: Option<Txn>) {
     let Some(txn) = txn else { return };
     let (world, store) = (Arc::clone(&server.world), Arc::clone(&server.store));

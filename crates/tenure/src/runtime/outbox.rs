@@ -1,8 +1,8 @@
-//! What a node writes about its flows, many flows to a commit.
+//! Batches a node's writes about its flows, so that many flows share one commit.
 //!
-//! A drain hands over hundreds of flows at once; a commit each would cost a disk sync each. Every
-//! write carries the guards it stands on, so joining them changes nothing but the price: if one of
-//! them no longer holds, all are tried again one by one.
+//! A drain hands over hundreds of flows at once, and a separate commit for each would cost one disk sync per flow.
+//! Every write carries its own guards, so batching does not change the outcome. If a guard fails, only the writes that
+//! depend on it are rejected, and the rest are sent again.
 
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
@@ -17,25 +17,26 @@ use tokio::sync::mpsc;
 
 use crate::records::join;
 
-/// One flow's write.
+/// A pending write for one flow.
 #[derive(Debug, Clone)]
 pub struct FlowWrite {
-    /// Which flow.
+    /// The flow that the write is for.
     pub flow: FlowId,
-    /// The revision of the order it carries out.
+    /// The revision of the inbox order that the write carries out.
     pub revision: Revision,
-    /// The write with its guards.
+    /// The transaction, including its guards.
     pub txn: Txn,
-    /// If the guard on this key fails, the next holder's session is gone.
+    /// For a handover, the key of the target's node record. If the guard on this key fails, the target's session has
+    /// ended.
     pub target: Option<Key>,
 }
 
-/// How many commits may be under way at once.
+/// Maximum number of concurrent commits.
 const COMMITS_MAX: usize = 4;
-/// A commit without an answer for this long is unknown. Scaled with the RPC timeout.
+/// Timeout for a commit, after which its outcome counts as unknown. Scaled with the RPC timeout.
 const COMMIT_PATIENCE: Duration = Duration::from_secs(3);
 
-/// Commits letters until every sender is gone; `answer` hears of each.
+/// Commits writes until all senders have been dropped. `on_result` is called with the result of each write.
 pub async fn run(
     world: Arc<dyn World>,
     store: Arc<dyn Store>,
@@ -66,7 +67,7 @@ pub async fn run(
     }
 }
 
-/// A flow's newer letter replaces an older one that still waits: the node has given that up.
+/// Keeps only the newest queued write for each flow, because the node has abandoned the older ones.
 fn drop_superseded(waiting: &mut Vec<FlowWrite>) {
     let mut seen = HashSet::new();
     let mut newest_first: Vec<FlowWrite> =
@@ -75,7 +76,7 @@ fn drop_superseded(waiting: &mut Vec<FlowWrite>) {
     *waiting = newest_first;
 }
 
-/// As many letters as fit into one commit.
+/// Takes as many queued writes as fit in one commit.
 fn take_envelope(waiting: &mut Vec<FlowWrite>) -> Vec<FlowWrite> {
     let mut all = Txn::new();
     let mut count = 0;
@@ -97,7 +98,8 @@ async fn send(
 ) {
     while !envelope.is_empty() {
         let committed = commit(&*world, &*store, joined(&envelope)).await;
-        // Only those that stand on what failed are refused; nothing was written, so the rest go again.
+        // Only the writes that depend on the failed guard are rejected. Nothing was committed, so the rest are sent
+        // again.
         let rest = match &committed {
             Committed::Refused(guard) => {
                 let (struck, rest) = envelope.into_iter().partition(|letter| letter.txn.guards.contains(guard));
@@ -121,7 +123,7 @@ fn joined(envelope: &[FlowWrite]) -> Txn {
 
 async fn commit(world: &dyn World, store: &dyn Store, txn: Txn) -> Committed {
     let answered = world.within(store.scale_timeout(COMMIT_PATIENCE), store.commit(txn)).await;
-    answered.unwrap_or_else(|| Committed::Unknown("no answer in time".to_owned()))
+    answered.unwrap_or_else(|| Committed::Unknown("the commit timed out".to_owned()))
 }
 
 fn judge(letter: &FlowWrite, committed: &Committed) -> CommitResult {

@@ -1,4 +1,4 @@
-//! The running pipelines of this process: started, told to stop, aborted when they do not.
+//! Starts and stops the pipelines of this process, and aborts those that do not stop in time.
 
 use std::{
     collections::HashMap,
@@ -29,7 +29,7 @@ use tracing::{info, warn};
 
 use super::metrics::Metrics;
 
-/// Tells the node what its pipelines do.
+/// The channel on which pipelines report events to the node state machine.
 pub type ToNode = mpsc::UnboundedSender<Input>;
 
 struct Running {
@@ -39,16 +39,16 @@ struct Running {
     abort: AbortHandle,
 }
 
-/// What has passed through this node's pipelines since it started.
+/// Totals over all pipelines that this node has run since it started.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Totals {
-    /// Records settled.
+    /// Records committed to a sink.
     pub settled: u64,
     /// Bytes received.
     pub bytes: u64,
-    /// Bad records kept aside.
+    /// Bad records that were rejected.
     pub rejected: u64,
-    /// Records dropped because they were stored before.
+    /// Records dropped as duplicates of records already stored.
     pub repeated: u64,
     /// Records that `where` filtered out.
     pub filtered: u64,
@@ -70,7 +70,7 @@ struct Table {
     ended: Totals,
 }
 
-/// One table per node; its entry for a flow is the flow's current attempt.
+/// A node's table of running pipelines. It has one entry per flow, for the flow's current attempt.
 #[derive(Clone)]
 pub struct Pipelines {
     connectors: Connectors,
@@ -82,8 +82,8 @@ pub struct Pipelines {
 }
 
 impl Pipelines {
-    /// An empty table; pipelines will run on the threads of `data`, and are watched from those of
-    /// `control`: a busy data path must not hold its own end up.
+    /// Creates an empty table. Pipelines run on the threads of `data`. Their stop deadlines run on the threads of
+    /// `control`, so that a busy data path cannot delay them.
     pub fn new(
         connectors: Connectors,
         control: Arc<dyn World>,
@@ -94,7 +94,7 @@ impl Pipelines {
         Pipelines { connectors, control, data, to_node, metrics, table: Arc::default() }
     }
 
-    /// Starts one attempt. The node hears of its end exactly once, also if it panics or is aborted.
+    /// Starts one pipeline attempt. The node is notified exactly once when it ends, even if it panics or is aborted.
     pub fn start(&self, grant: Grant, spec: Arc<Spec>) {
         let (flow, token) = (grant.flow.clone(), grant.token);
         let (stop, gauge) = (StopSignal::default(), Arc::new(Gauge::default()));
@@ -104,20 +104,20 @@ impl Pipelines {
         let running = Running { token, stop, gauge, abort };
         {
             let mut table = self.table();
-            // One that was left behind, because it blocks its thread.
+            // An existing entry is a pipeline that was abandoned because it blocks its thread.
             if let Some(stuck) = table.running.insert(flow.clone(), running) {
                 table.ended.add(&stuck.gauge);
             }
         }
         let this = self.clone();
         self.data.spawn(Box::pin(async move {
-            // Nothing of the attempt is left when the node hears of its end.
+            // The pipeline's future is dropped here, so nothing of the attempt remains when the node is notified.
             let ended = Abortable::new(AssertUnwindSafe(body).catch_unwind(), aborted).await;
             let exit = match ended {
                 Ok(Ok(exit)) => exit,
                 Ok(Err(panic)) => {
                     let said = panic_text(panic);
-                    warn!(%flow, %token, said, "a pipeline panicked; the flow will be started again");
+                    warn!(%flow, %token, panic = said, "a pipeline panicked; the flow will be started again");
                     Exit::Failed(Reason::new(Code::Panicked, format!("the pipeline panicked: {said}")))
                 }
                 Err(Aborted) => Exit::Stopped,
@@ -126,11 +126,11 @@ impl Pipelines {
         }));
     }
 
-    /// Tells an attempt to end, and aborts it at `by` if it has not.
+    /// Signals an attempt to stop, and aborts it if it is still running at `by`.
     pub fn halt(&self, flow: FlowId, token: Token, flush: bool, by: Moment) {
         let table = self.table();
         let Some(running) = table.running.get(&flow).filter(|r| r.token == token) else {
-            return; // It has just ended; the node is about to hear of it.
+            return; // The attempt has just ended, and the node is about to be notified.
         };
         running.stop.raise(if flush { Stop::Flush } else { Stop::Drop });
         let abort = running.abort.clone();
@@ -141,12 +141,12 @@ impl Pipelines {
         }));
     }
 
-    /// The gauge of a flow's current attempt.
+    /// Returns the fencing token and gauge of a flow's current attempt.
     pub fn gauge(&self, flow: &FlowId) -> Option<(Token, Arc<Gauge>)> {
         self.table().running.get(flow).map(|r| (r.token, Arc::clone(&r.gauge)))
     }
 
-    /// What has passed through so far.
+    /// Returns the totals over all past and current pipelines.
     pub fn totals(&self) -> Totals {
         let table = self.table();
         let mut totals = table.ended;
@@ -154,7 +154,7 @@ impl Pipelines {
         totals
     }
 
-    /// Runs something of the data path on its threads, away from the node's own loop.
+    /// Spawns work on the data path's threads, away from the node's own loop.
     pub fn spawn(&self, work: BoxFuture<'static, ()>) {
         self.data.spawn(work);
     }
@@ -164,7 +164,7 @@ impl Pipelines {
         &self.data
     }
 
-    /// Opens sources and sinks.
+    /// Returns the connectors that open sources and sinks.
     pub fn connectors(&self) -> &Connectors {
         &self.connectors
     }
@@ -173,7 +173,7 @@ impl Pipelines {
         let (to_node, flow) = (self.to_node.clone(), flow.clone());
         Arc::new(move |phase| {
             if phase == PipelinePhase::Running {
-                // The node outlives its pipelines; if it is gone there is nobody to tell.
+                // The node outlives its pipelines, so the send only fails when the process is exiting.
                 drop(to_node.send(Input::Running(flow.clone(), token)));
             }
         })
@@ -193,22 +193,23 @@ impl Pipelines {
         }
         match &exit {
             Exit::Stopped | Exit::OrphanEnded => (),
-            Exit::Finished => info!(%flow, %token, "the feed is complete"),
+            Exit::Finished => info!(%flow, %token, "flow reached the end of its finite feed"),
             Exit::Failed(reason) if matches!(reason.code, Code::SourceEnded | Code::Incomplete) => {
-                info!(%flow, %token, %reason, "flow rests")
+                info!(%flow, %token, %reason, "upstream ended the feed; not reconnecting until the flow is restarted")
             }
-            // It waits for its turn, and so may hundreds: the log tells of their node.
+            // The flow is only waiting for its turn to connect. Hundreds of flows may be waiting, so this is logged per
+            // node instead.
             Exit::Failed(reason) if reason.code == Code::Paced => (),
             Exit::Failed(reason) => {
                 self.metrics.failures.inc();
-                info!(%flow, %token, %reason, "flow stopped, will be started again");
+                info!(%flow, %token, %reason, "pipeline failed; the flow will be started again");
             }
             Exit::Fenced { by } => {
                 self.metrics.fenced.inc();
-                info!(%flow, %token, %by, "flow fenced by a newer holder");
+                info!(%flow, %token, %by, "pipeline stopped because the sink's fence holds a different fencing token");
             }
             Exit::Regressed { stored } => {
-                warn!(%flow, %token, %stored, "the sink knows a greater token than ours; flow parked")
+                warn!(%flow, %token, %stored, "the sink holds a greater fencing token than this node was issued; not starting the flow")
             }
         }
         drop(self.to_node.send(Input::Exited(flow, token, exit)));

@@ -1,19 +1,20 @@
-//! How much of the processors this process wants: what it uses, and what it waits for. Use alone would call a node
-//! idle whose neighbours on the same host leave it nothing, or whose container is throttled.
+//! Measures this process's CPU demand: the time it runs plus the time it waits to run. Usage alone would make a node
+//! look idle when other processes on the host starve it, or when its container is throttled.
 
 use std::{collections::HashMap, fs, path::Path, thread::available_parallelism};
 
 use tenure_core::{moment::Moment, placement::measured::ProcessorTime};
 
-/// Reads a process's counter; none where the system does not tell.
+/// Reads a process's CPU demand counter. Returns `None` if the system does not provide one.
 pub type ProcessorMeter = Box<dyn FnMut(Moment) -> Option<ProcessorTime> + Send + Sync>;
 
-/// By what Linux says of each thread.
+/// Returns a meter for this process, based on Linux's per-thread scheduler statistics.
 pub fn of_this_process() -> ProcessorMeter {
     of_threads(Path::new("/proc/self/task"))
 }
 
-/// A thread takes its numbers along when it ends, so only their growth is added up.
+/// Returns a meter for the threads in `dir`. A thread's statistics disappear when it exits, so the meter accumulates
+/// their increases.
 fn of_threads(dir: &Path) -> ProcessorMeter {
     let (dir, mut before, mut wanted_ns) = (dir.to_owned(), HashMap::new(), 0);
     Box::new(move |now| {
@@ -29,7 +30,8 @@ fn of_threads(dir: &Path) -> ProcessorMeter {
     })
 }
 
-/// The count of `whole` processors has a container's quota in it, but rounded.
+/// Returns the number of CPUs available, in thousandths. `cpu_count` already reflects a container's quota but is
+/// rounded, so the exact value comes from `quota`.
 fn thousandths(whole: u64, quota: &str) -> u64 {
     let parts =
         quota.trim().split_once(' ').and_then(|(time, period)| time.parse::<u64>().ok().zip(period.parse().ok()));
@@ -37,7 +39,7 @@ fn thousandths(whole: u64, quota: &str) -> u64 {
     exact.filter(|exact| exact / 1000 <= whole).unwrap_or(whole * 1000)
 }
 
-/// On a processor, and in the queue for one.
+/// Returns the nanoseconds that a thread has spent running or waiting in the run queue.
 fn nanoseconds(thread: &Path) -> Option<u64> {
     fs::read_to_string(thread.join("schedstat")).ok()?.split(' ').take(2).map(|it| it.parse::<u64>().ok()).sum()
 }

@@ -1,4 +1,4 @@
-//! Turns what a node knows of its flows into reports, and pushes them.
+//! Builds status reports about a node's flows and pushes them to the servers.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -14,7 +14,7 @@ use tenure_connect::{
     sink::ASIDE_KEPT,
 };
 use tenure_core::{
-    flow::{HolderStage as Word, Reason, Vitals, reason::Code},
+    flow::{HolderStage, Reason, Vitals, reason::Code},
     id::{FlowId, NodeName, SessionId},
     moment::Moment,
     node::{Local, NodeMachine, Stage},
@@ -25,33 +25,33 @@ use super::{metrics::Metrics, pipelines::Pipelines, processors::ProcessorMeter};
 use crate::status::{EVERY, FlowReport, NodeReport, Rates};
 use tenure_core::session::Standing;
 
-/// Changes are gathered for this long before they are pushed.
+/// How long changes are batched before they are pushed.
 const GATHER: Duration = Duration::from_millis(100);
-/// How often running flows are looked at for silence.
+/// How often running flows are checked for problems that raise no event, such as a silent feed.
 const SWEEP: Duration = Duration::from_secs(1);
-/// How many flows one push holds; a larger one is cut into several.
+/// Maximum number of flows in one push. A larger report is split into several.
 const PUSH_MAX: usize = 1000;
 
-/// Where reports go: to every server, one-way.
+/// Sends a status report to every server, without waiting for a response.
 pub type Push = Arc<dyn Fn(NodeReport) + Send + Sync>;
 
-/// Set when a connection to a server was opened, which may have heard nothing yet; the task that tells it everything
-/// clears it.
+/// Set when a new connection to a server opens, because that server may have no reports from this node yet. The
+/// reporter clears it when it sends a full report.
 pub type Newcomers = Arc<AtomicBool>;
 
-/// One per node.
+/// Builds and pushes a node's status reports. Each node has one.
 pub struct Reporter {
     node: NodeName,
     push: Push,
     newcomers: Newcomers,
     metrics: Metrics,
     meter: ProcessorMeter,
-    /// How often everything is told.
+    /// How often a full report is sent.
     every: Duration,
-    /// What goes with the next push.
+    /// The CPU time measurement to include in the next push.
     time: Option<ProcessorTime>,
     number: u64,
-    /// In which session everything was told last.
+    /// The session in which the last full report was sent.
     told_in: Option<SessionId>,
     pushed_at: Moment,
     all_at: Moment,
@@ -62,16 +62,16 @@ pub struct Reporter {
     seen: HashMap<FlowId, LastCounters>,
 }
 
-/// How long after the latest bad record a flow still shows them as its reason.
+/// How long after its latest rejected record a flow still shows rejected records as its reason.
 const ASIDE_SHOWN: Duration = Duration::from_secs(60);
 
-/// A flow's bad records, as far as this grant has met them.
+/// The number of records that a flow's current attempt has rejected, and when that number last changed.
 struct RejectedTally {
     count: u64,
     last: Moment,
 }
 
-/// The counters of a flow at the last full push, to make rates of.
+/// A flow's counters at the last full report, used to compute rates.
 struct LastCounters {
     gauge: Arc<Gauge>,
     at: Moment,
@@ -81,7 +81,7 @@ struct LastCounters {
 }
 
 impl Reporter {
-    /// A reporter that has said nothing yet.
+    /// Creates a reporter that has not sent anything yet.
     pub fn new(node: NodeName, push: Push, newcomers: Newcomers, metrics: Metrics) -> Reporter {
         Reporter {
             node,
@@ -103,14 +103,15 @@ impl Reporter {
         }
     }
 
-    /// The same, telling how busy the node is, at least twice a round.
+    /// Makes the reporter include the node's CPU load, and send a full report at least twice per `round`.
     #[must_use]
     pub fn with_meter(self, meter: ProcessorMeter, round: Duration) -> Reporter {
         Reporter { meter, every: EVERY.min(round / 2), ..self }
     }
 
-    /// Pushes what is due: changes at once (gathered for a moment), everything every [`EVERY`], when somebody new
-    /// listens, and in each new session, so that servers know whose connection it is.
+    /// Pushes any reports that are due. Changes are sent after a short batching delay. A full report is sent every
+    /// [`FULL_REPORT_INTERVAL`], when a new server connects, and at the start of each session, so that servers know
+    /// which session the connection belongs to.
     pub fn look(&mut self, now: Moment, machine: &NodeMachine, pipelines: &Pipelines, changed: BTreeSet<FlowId>) {
         self.dirty.extend(changed);
         if now >= self.swept_at.after(SWEEP) {
@@ -144,7 +145,7 @@ impl Reporter {
     fn send(&mut self, machine: &NodeMachine, complete: bool, reports: Vec<Option<FlowReport>>) {
         let Some(session) = machine.session() else { return };
         let mut flows: Vec<FlowReport> = reports.into_iter().flatten().collect();
-        // Only a push that fits whole can say that it is everything.
+        // A report can only be marked complete if it fits in a single push.
         let complete = complete && flows.len() <= PUSH_MAX;
         loop {
             let rest = flows.split_off(flows.len().min(PUSH_MAX));
@@ -164,7 +165,7 @@ impl Reporter {
         }
     }
 
-    /// Finds flows that run into trouble, or out of it, without an event of their own.
+    /// Finds flows whose problems have appeared or cleared without raising an event.
     fn sweep(&mut self, now: Moment, machine: &NodeMachine, pipelines: &Pipelines) {
         for (flow, local) in machine.flows() {
             let gauge = pipelines.gauge(flow).map(|(_, gauge)| gauge);
@@ -221,17 +222,17 @@ impl Reporter {
         let vitals = vitals(now, local, gauge.as_deref());
         let stage = word(local, gauge.as_deref());
         let reason = match stage {
-            Word::Running => {
+            HolderStage::Running => {
                 let trouble = vitals.as_ref().and_then(Vitals::trouble);
                 let notice = vitals.as_ref().and_then(Vitals::notice);
-                // A few bad records must not hide that the good ones are useless.
+                // A few rejected records must not hide a symptom showing that the accepted records are useless.
                 let is_symptom = vitals.as_ref().is_some_and(Vitals::has_symptom);
                 let bad_records = || self.bad_records(now, &flow, local, gauge.as_deref()).filter(|_| !is_symptom);
                 trouble.or_else(bad_records).or(notice)
             }
-            Word::Starting if matches!(local.stage, Stage::Queued) => Some(waits_because(machine, local)),
-            Word::Starting => hurdle(local, gauge.as_deref(), pipelines).or_else(|| local.reason.clone()),
-            Word::Waiting | Word::Stopping | Word::Ended => local.reason.clone(),
+            HolderStage::Starting if matches!(local.stage, Stage::Queued) => Some(waits_because(machine, local)),
+            HolderStage::Starting => hurdle(local, gauge.as_deref(), pipelines).or_else(|| local.reason.clone()),
+            HolderStage::Waiting | HolderStage::Stopping | HolderStage::Ended => local.reason.clone(),
         };
         let last = gauge.as_ref().map_or(0, |g| g.last_record.load(Ordering::Relaxed));
         let position = gauge.as_ref().and_then(|gauge| gauge.position());
@@ -249,7 +250,7 @@ impl Reporter {
 
     fn bad_records(&self, now: Moment, flow: &FlowId, local: &Local, gauge: Option<&Gauge>) -> Option<Reason> {
         let aside = self.aside.get(flow).filter(|aside| now.since(aside.last) < ASIDE_SHOWN)?;
-        let latest = gauge.and_then(Gauge::last_rejected).map_or(String::new(), |it| format!("; the latest: {it}"));
+        let latest = gauge.and_then(Gauge::last_rejected).map_or(String::new(), |it| format!("; latest error: {it}"));
         if matches!(&local.stage, Stage::Running { order, .. } if order.flow.document.sink.table().is_none()) {
             let detail = format!(
                 "{} bad records were not delivered; they are in rejected/{flow}.ndjson in the node's data directory{latest}",
@@ -259,11 +260,11 @@ impl Reporter {
         }
         let kept = match aside.count {
             count if count > ASIDE_KEPT as u64 => {
-                format!("{count} records were set aside; the newest {ASIDE_KEPT} are kept")
+                format!("{count} bad records were rejected; the newest {ASIDE_KEPT} are kept")
             }
-            count => format!("{count} bad records are kept aside"),
+            count => format!("{count} bad records were rejected and are kept"),
         };
-        let detail = format!("{kept} with their errors, in the sink's table tenure_rejected{latest}");
+        let detail = format!("{kept} with their errors in the sink's table tenure_rejected{latest}");
         Some(Reason::new(Code::BadRecords, detail))
     }
 
@@ -286,16 +287,16 @@ impl Reporter {
     }
 }
 
-/// Why a flow that could start waits.
+/// Returns the reason why a queued flow has not started yet.
 fn waits_because(machine: &NodeMachine, local: &Local) -> Reason {
     if machine.is_starting() {
-        return Reason::new(Code::Paced, "waits for its turn under this node's start budget");
+        return Reason::new(Code::Paced, "waiting for its turn under this node's limit on starts per second");
     }
-    let doubtful = || Reason::new(Code::LeaseDoubtful, "the store has not confirmed this node's session lately");
+    let doubtful = || Reason::new(Code::LeaseDoubtful, "the store has not confirmed this node's session recently");
     local.reason.clone().unwrap_or_else(doubtful)
 }
 
-/// What a flow waits for whose fence is being claimed, or whose source is being opened.
+/// Returns whatever is blocking a flow that is claiming its fence or opening its source.
 fn hurdle(local: &Local, gauge: Option<&Gauge>, pipelines: &Pipelines) -> Option<Reason> {
     let Stage::Running { order, open_since: None, .. } = &local.stage else { return None };
     match gauge?.phase() {
@@ -305,17 +306,17 @@ fn hurdle(local: &Local, gauge: Option<&Gauge>, pipelines: &Pipelines) -> Option
     }
 }
 
-fn word(local: &Local, gauge: Option<&Gauge>) -> Word {
+fn word(local: &Local, gauge: Option<&Gauge>) -> HolderStage {
     match &local.stage {
-        Stage::Running { open_since: Some(_), .. } => Word::Running,
-        Stage::Running { .. } if gauge.is_some_and(|g| g.phase() == PipelinePhase::Running) => Word::Running,
-        Stage::Running { .. } | Stage::Queued | Stage::Idle => Word::Starting,
-        Stage::Backoff { .. } | Stage::Resting { .. } => Word::Waiting,
-        Stage::Halting { .. } | Stage::Closing { .. } | Stage::Committing { .. } => Word::Stopping,
+        Stage::Running { open_since: Some(_), .. } => HolderStage::Running,
+        Stage::Running { .. } if gauge.is_some_and(|g| g.phase() == PipelinePhase::Running) => HolderStage::Running,
+        Stage::Running { .. } | Stage::Queued | Stage::Idle => HolderStage::Starting,
+        Stage::Backoff { .. } | Stage::Resting { .. } => HolderStage::Waiting,
+        Stage::Halting { .. } | Stage::Closing { .. } | Stage::Committing { .. } => HolderStage::Stopping,
     }
 }
 
-/// What is seen of a flow whose source is open.
+/// Collects the health measurements of a flow whose source is open.
 fn vitals(now: Moment, local: &Local, gauge: Option<&Gauge>) -> Option<Vitals> {
     let Stage::Running { order, open_since: Some(open), .. } = &local.stage else { return None };
     let (gauge, document) = (gauge?, &order.flow.document);
@@ -328,7 +329,8 @@ fn vitals(now: Moment, local: &Local, gauge: Option<&Gauge>) -> Option<Vitals> {
         reconnects_after: document.reconnects_after(),
         writing: gauge.writing.span(now),
         slow: gauge.slow.span(now),
-        // One repeat, and then silence, is no stream of them.
+        // Measure up to the last record, so that one duplicate followed by silence does not count as a stream of
+        // duplicates.
         repeating: gauge.repeating.span(last),
         went_back: gauge.went_back.load(Ordering::Relaxed),
         unended: gauge.unended.span(now),

@@ -1,5 +1,4 @@
-//! Which servers there are, as a worker knows it: from the node records, which only servers' API
-//! addresses are taken of.
+//! A worker's list of the servers' API addresses, taken from the node records.
 
 use std::{
     collections::BTreeMap,
@@ -11,16 +10,15 @@ use tenure_core::{cluster_state::Fact, id::NodeName, mirror::WatchEvent};
 use super::watcher::Watcher;
 use crate::{api::relay::Servers, records::decode_watch::watch_event};
 
-/// Follows the node records for as long as the process lives. The addresses are kept while the
-/// store is away.
+/// Tracks the node records until the process exits. The known addresses are kept while the store is unavailable.
 pub fn follow(mut watcher: Watcher) -> Servers {
     let known: Arc<Mutex<BTreeMap<NodeName, String>>> = Arc::default();
     let list = Arc::clone(&known);
     tokio::spawn(async move {
         loop {
             for event in watcher.next().await.into_iter().filter_map(watch_event) {
-                // A server that is gone may come back where it was: its address is kept, because
-                // asking it costs little and it may be the only one that answers.
+                // Keep the address of a server that is gone, because it may come back. Trying it is cheap, and it may
+                // be the only server that responds.
                 if let WatchEvent::Has(Fact::Node(name, Some(node))) | WatchEvent::Changed(Fact::Node(name, Some(node))) =
                     event
                     && node.value.peer.is_some()

@@ -1,4 +1,4 @@
-//! What the system tells this process.
+//! Unix signal handling.
 
 use std::{fs, io, time::Duration};
 
@@ -10,33 +10,35 @@ use tracing::{info, warn};
 
 use super::error::StartError;
 
-/// A program that ends a terminal's processes may send SIGHUP and SIGTERM together, which is one word and not two.
+/// A SIGTERM within this time after a SIGHUP counts as the same shutdown request. A program that closes a terminal may
+/// send both together.
 const SAME_WORD: Duration = Duration::from_millis(100);
 
-/// The signals that this process heeds.
+/// The signals that this process handles.
 pub struct Signals {
     term: Signal,
     int: Signal,
     hang_up: HangUp,
 }
 
-/// What SIGHUP means here, which depends on how the process was started.
+/// How SIGHUP is handled, which depends on how the process was started.
 enum HangUp {
-    /// Its terminal is gone: as good as SIGTERM.
+    /// The process has a terminal, so SIGHUP means that it was closed. This is treated like SIGTERM.
     Ends(Signal),
-    /// There never was a terminal. Somebody is used to services that read their settings again.
+    /// The process never had a terminal, so SIGHUP is probably a request to reload the settings. It only logs a
+    /// warning.
     Asks(Signal),
-    /// It is to outlive its terminal (`nohup`).
+    /// The process is meant to outlive its terminal (`nohup`).
     Ignored,
 }
 
 impl Signals {
-    /// Heeds them from now on.
+    /// Installs the signal handlers.
     ///
     /// # Errors
-    /// The system does not allow it.
+    /// The operating system does not allow a handler to be installed.
     pub fn new() -> Result<Signals, StartError> {
-        let heed = |kind| signal(kind).map_err(|error| StartError(format!("signals cannot be received: {error}")));
+        let heed = |kind| signal(kind).map_err(|error| StartError(format!("cannot install a signal handler: {error}")));
         let hang_up = match (is_hang_up_ignored(), has_terminal()) {
             (true, _) => HangUp::Ignored,
             (false, true) => HangUp::Ends(heed(SignalKind::hangup())?),
@@ -45,22 +47,22 @@ impl Signals {
         Ok(Signals { term: heed(SignalKind::terminate())?, int: heed(SignalKind::interrupt())?, hang_up })
     }
 
-    /// Returns when the process is told to end.
+    /// Waits for a signal that requests a graceful shutdown.
     pub async fn end(&mut self) {
         let Signals { term, int, hang_up } = self;
         tokio::select! {
             _ = term.recv() => (),
             _ = int.recv() => (),
             () = hang_up.ends() => {
-                info!("the terminal is gone (SIGHUP)");
-                // No second word is what usually comes.
+                info!("the terminal was closed (SIGHUP); shutting down");
+                // Consume a SIGTERM that was sent together with the SIGHUP. Usually there is none, and this times out.
                 drop(timeout(SAME_WORD, term.recv()).await);
             }
         }
     }
 
-    /// Returns when it is told once more, and means at once. A hang-up does not say that: the shell sends one
-    /// and the kernel another, and service managers send one after SIGTERM.
+    /// Waits for a second SIGTERM or SIGINT, which requests an immediate exit. SIGHUP does not count, because the shell
+    /// and the kernel each send one, and service managers send one after SIGTERM.
     pub async fn end_at_once(&mut self) {
         tokio::select! {
             _ = self.term.recv() => (),
@@ -70,7 +72,7 @@ impl Signals {
 }
 
 impl HangUp {
-    /// Returns when the terminal is gone.
+    /// Waits until the terminal is closed.
     async fn ends(&mut self) {
         match self {
             HangUp::Ends(signal) => {
@@ -79,7 +81,7 @@ impl HangUp {
             HangUp::Ignored => std::future::pending().await,
             HangUp::Asks(signal) => loop {
                 signal.recv().await;
-                warn!("SIGHUP changes nothing: settings are read at the start, so restart the node for new ones");
+                warn!("ignoring SIGHUP: settings are only read at startup; restart the node to apply new settings");
             },
         }
     }
@@ -87,11 +89,13 @@ impl HangUp {
 
 fn has_terminal() -> bool {
     let standard: [&dyn io::IsTerminal; 3] = [&io::stdin(), &io::stdout(), &io::stderr()];
-    // The last one is there exactly if the process has a controlling terminal, wherever its files lead.
+    // Opening `/dev/tty` succeeds exactly if the process has a controlling terminal, even when its standard streams are
+    // redirected.
     standard.iter().any(|file| file.is_terminal()) || fs::File::open("/dev/tty").is_ok()
 }
 
-/// Handlers do not survive the start of a program, but this does. The first bit is signal 1.
+/// Returns whether the parent process set SIGHUP to be ignored. Unlike a handler, that setting survives `exec`. The
+/// lowest bit of the mask is signal 1, SIGHUP.
 fn is_hang_up_ignored() -> bool {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));

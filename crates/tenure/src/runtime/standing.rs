@@ -1,18 +1,19 @@
-//! Whether a node is a full member of its cluster, which is the part of readiness that does not concern flows.
+//! Checks whether a node is a full member of its cluster. This is the part of readiness that does not depend on flows.
 
 use tenure_core::session::Standing;
 
 use super::{engine::Engine, node::NodeHandle};
 
-/// Succeeds if the node has a live session and any vote that it is due, and has met no other cluster.
+/// Succeeds if the node has a live session, has become a Raft voter if it should be one, and has not found a different
+/// cluster behind `--join`.
 pub(super) fn check(node: &NodeHandle, engine: &Engine) -> Result<(), String> {
     if let Some(address) = engine.other_cluster() {
-        return Err(format!("{address}, behind --join, belongs to another cluster; see `tenure cluster status`"));
+        return Err(format!("the --join address {address} belongs to another cluster; see `tenure cluster status`"));
     }
     let standing = node.status().borrow().standing;
     let why = match standing {
         Standing::Live => return engine.vote_pending().map_or(Ok(()), Err),
-        Standing::Doubtful => "the store has not confirmed this node's session lately",
+        Standing::Doubtful => "the store has not confirmed this node's session recently",
         Standing::Lost => "this node has no session",
     };
     Err(engine.last_error().map_or_else(|| why.to_owned(), |error| format!("{why}: {error}")))

@@ -1,4 +1,4 @@
-//! How nodes reach each other: reports travel one-way, into this server's own read model and to every other server.
+//! Delivers status reports. They are sent one-way, to this server's own read model and to every other server.
 
 use std::{
     collections::HashMap,
@@ -31,25 +31,28 @@ use super::{
 };
 use crate::{read_model::ReadModel, status::NodeReport};
 
-/// How many pushes may wait to be told; ten thousand flows in full are ten.
+/// Capacity of the queue of outgoing pushes. A full report on ten thousand flows takes ten pushes.
 const PUSHES_MAX: usize = 64;
-/// How often the list of servers is looked at. Until a server hears a node, it cannot tell that its process is gone.
+/// How often to refresh the list of servers. A server cannot detect that a node's process is gone until that node has
+/// connected to it.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
-/// A host that answers does so within this.
+/// Timeout for a connection probe. A reachable host responds within this time.
 const ANSWER: Duration = Duration::from_millis(500);
-/// A process that ends closes one thing after the other. Who was just taken on is dropped within this, or lives.
+/// How long an accepted probe connection must stay open for the process to count as alive. An exiting process closes
+/// its sockets one by one, so it may still accept a connection and then drop it.
 const ENDING: Duration = Duration::from_millis(100);
-/// So often a connection may be taken on and dropped, and so long after that the next one is tried: a process
-/// with thousands of connections needs a while to end.
+/// Maximum number of probes while connections are accepted and then dropped. A process with thousands of connections
+/// takes a while to exit. `DIAL_RETRY_DELAY` separates the probes.
 const DROPPED: usize = 40;
 const NEXT_DIAL: Duration = Duration::from_millis(5);
 
-/// The lines to the other servers, by address.
+/// The one-way channels to the other servers, by address.
 type Senders = Arc<Mutex<HashMap<String, StatusSender>>>;
 
-/// Where a node's reports go, whether somebody new listens there, and who else can be reached. `read_model` is this
-/// node's own, if it is a server.
+/// Starts sending this node's status reports. Returns the function that pushes a report, the flag that signals a newly
+/// connected server, and a handle for reaching other nodes. `read_model` is this node's own read model, if it is a
+/// server.
 pub fn out(engine: Engine, world: Arc<dyn World>, read_model: Option<ReadModel>) -> (Push, Newcomers, Neighbourhood) {
     let (senders, newcomers): (Senders, Newcomers) = Default::default();
     let neighbourhood = Neighbourhood { engine: engine.clone(), senders: Arc::clone(&senders) };
@@ -63,10 +66,10 @@ pub fn out(engine: Engine, world: Arc<dyn World>, read_model: Option<ReadModel>)
             }
         }
     });
-    // The node's loop writes nothing down and waits for no reader of the model.
+    // Use a queue so that the node's loop neither serialises reports nor waits for the read model's lock.
     let push: Push = Arc::new(move |push| {
         if line.try_send(push).is_err() {
-            debug!("a report is dropped, because the one before it is not sent yet");
+            debug!("dropping a status report because the send queue is full");
         }
     });
     (push, newcomers, neighbourhood)
@@ -75,14 +78,14 @@ pub fn out(engine: Engine, world: Arc<dyn World>, read_model: Option<ReadModel>)
 fn tell_all(senders: &Senders, push: &impl Serialize) {
     let frame = match serde_json::to_vec(push) {
         Ok(frame) => frame,
-        Err(error) => return warn!(%error, "a report cannot be encoded"),
+        Err(error) => return warn!(%error, "cannot encode a status report; dropping it"),
     };
     for sender in senders.lock().unwrap_or_else(PoisonError::into_inner).values() {
         sender(frame.clone());
     }
 }
 
-/// One sender per other server, as servers come and go.
+/// Maintains one sender for each other server as servers join and leave.
 async fn keep_senders(engine: Engine, senders: Senders, newcomers: Newcomers) {
     loop {
         let servers = engine.other_servers();
@@ -100,7 +103,7 @@ async fn keep_senders(engine: Engine, senders: Senders, newcomers: Newcomers) {
     }
 }
 
-/// Hands on what other nodes say, for as long as the process lives.
+/// Forwards messages from other nodes to the listener until the process exits.
 pub async fn listen(mut inbox: AppInbox, listener: mpsc::Sender<Heard>) {
     while let Some(incoming) = inbox.next().await {
         let heard = match incoming {
@@ -122,12 +125,13 @@ fn read(line: u64, frame: &[u8]) -> Option<Heard> {
     if let Ok(status) = serde_json::from_slice(frame) {
         return Some(Heard::Catalog(status));
     }
-    // Reports are soft state: a push of another version is passed over, and the next one may do.
-    let unreadable = |error| debug!(%error, "a report that this version cannot read");
+    // Reports are soft state, so it is safe to skip one from an incompatible version. The next one may be readable.
+    let unreadable =
+        |error| debug!(%error, "cannot decode a status report, possibly from another release; skipping it");
     serde_json::from_slice(frame).map(Heard::Found).map_err(unreadable).ok()
 }
 
-/// The other nodes, as a server reaches them.
+/// A server's connections to the other nodes.
 #[derive(Clone)]
 pub struct Neighbourhood {
     engine: Engine,
@@ -135,7 +139,7 @@ pub struct Neighbourhood {
 }
 
 impl Neighbourhood {
-    /// Tells every other server how a catalog is doing, one-way.
+    /// Sends a catalog's status to every other server, without waiting for a response.
     pub fn tell_catalog(&self, status: &CatalogStatus) {
         tell_all(&self.senders, status);
     }
@@ -144,7 +148,7 @@ impl Neighbourhood {
 impl Neighbours for Neighbourhood {
     fn dial(&self, node: &Node) -> BoxFuture<'static, Dialed> {
         let address = node.peer.as_ref().unwrap_or(&node.api).clone();
-        // Another host's loopback address is one's own, and says nothing about the node.
+        // If the node is on another host, probing its loopback address would reach this host instead and prove nothing.
         let all_here = self.engine.peer().is_some_and(|mine| is_loopback(&mine));
         if !all_here && is_loopback(&address) {
             return Box::pin(std::future::ready(Dialed::Silent));
@@ -170,7 +174,7 @@ fn is_loopback(address: &str) -> bool {
     ["127.", "localhost:", "[::1]:"].iter().any(|host| address.starts_with(host))
 }
 
-/// Asks the host itself whether somebody listens there.
+/// Opens a TCP connection to find out whether a process is listening at the address.
 async fn dial(address: &str) -> Dialed {
     for _ in 0..DROPPED {
         match timeout(ANSWER, TcpStream::connect(address)).await {
@@ -180,7 +184,7 @@ async fn dial(address: &str) -> Dialed {
                 }
             }
             Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => return Dialed::Refused,
-            // It was taken on, and dropped before we knew.
+            // The connection was accepted, but was reset before `connect` returned.
             Ok(Err(error)) if error.kind() == ErrorKind::ConnectionReset => (),
             Ok(Err(_)) | Err(_) => return Dialed::Silent,
         }

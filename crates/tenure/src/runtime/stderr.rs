@@ -1,8 +1,8 @@
-//! Standard error of a process that must go on whoever reads it: it may be closed, or a pipe that is
-//! full and that nobody empties.
+//! Non-blocking output to standard error. The process must keep running even if standard error is closed, or is a full
+//! pipe that is never drained.
 //!
-//! One thread writes. Everybody else leaves lines with it and never waits for them; what cannot be
-//! written is lost.
+//! A dedicated thread does the writing. All other threads queue their lines and never wait. Lines that cannot be
+//! written are lost.
 
 use std::{
     backtrace::{Backtrace, BacktraceStatus},
@@ -30,20 +30,20 @@ use tracing_subscriber::{
     },
 };
 
-/// So many lines wait for the thread; what is said beyond that is dropped.
+/// Maximum number of queued lines. Further lines are dropped.
 const WAITING: usize = 64 * 1024;
-/// How long the last words of something that ends may take to be written.
+/// Maximum time to wait for queued lines to be written before the process exits.
 pub const LAST_WORDS: Duration = Duration::from_millis(100);
 
 enum Said {
     Line(Vec<u8>),
-    /// Everything from before it is written.
+    /// A flush marker. The writer thread signals it once all earlier lines are written.
     Mark(SyncSender<()>),
 }
 
 static PEN: LazyLock<SyncSender<Said>> = LazyLock::new(|| {
     let (pen, said) = mpsc::sync_channel(WAITING);
-    // Without the thread nothing is ever taken, and all that is said is lost.
+    // If the thread cannot be spawned, the queue is never read and all output is lost.
     drop(thread::Builder::new().name("tenure-stderr".to_owned()).spawn(move || write(&said)));
     pen
 });
@@ -59,15 +59,15 @@ fn write(said: &Receiver<Said>) {
     }
 }
 
-/// Whether the reader of the lines expects JSON.
+/// Whether lines are written as JSON.
 static JSON: AtomicBool = AtomicBool::new(false);
 
-/// From now on every line is a JSON object, as those of the log are.
+/// Switches to writing every line as a JSON object, in the same format as the log.
 pub fn speak_json() {
     JSON.store(true, Ordering::Relaxed);
 }
 
-/// Leaves a line to be written, whatever is logged.
+/// Queues a line for standard error, regardless of the log level filter.
 pub fn say(level: Level, line: impl Display) {
     let line = if JSON.load(Ordering::Relaxed) {
         printable_json(&json(level, &line.to_string())).into_owned()
@@ -79,13 +79,13 @@ pub fn say(level: Level, line: impl Display) {
 
 fn json(level: Level, message: &str) -> String {
     let mut timestamp = String::new();
-    // Without a time the line is still worth reading.
+    // The line is still useful without a timestamp, so ignore a formatting error.
     let _no_time = SystemTime.format_time(&mut Writer::new(&mut timestamp));
     let fields = json!({ "message": message });
     json!({ "timestamp": timestamp, "level": level.as_str(), "fields": fields, "target": "tenure" }).to_string()
 }
 
-/// Waits until what was said before is written, but not for longer than that.
+/// Waits until all queued lines have been written, or until the timeout expires.
 pub fn settle(within: Duration) {
     let (mark, written) = mpsc::sync_channel(1);
     if PEN.try_send(Said::Mark(mark)).is_ok() {
@@ -93,24 +93,24 @@ pub fn settle(within: Duration) {
     }
 }
 
-/// Has panics told here, too. By itself a thread that panics writes, and waits until it can.
+/// Routes panic messages through the queue too. The default hook writes directly, which can block the panicking thread.
 pub fn take_panics() {
     panic::set_hook(Box::new(|panic| {
-        say(Level::ERROR, format_args!("thread '{}' {panic}", thread::current().name().unwrap_or("without a name")));
+        say(Level::ERROR, format_args!("thread '{}' {panic}", thread::current().name().unwrap_or("<unnamed>")));
         let trace = Backtrace::capture();
         if trace.status() == BacktraceStatus::Captured {
             say(Level::ERROR, trace);
         }
-        // The process may be about to end for it.
+        // Flush now, because the panic may be about to terminate the process.
         settle(LAST_WORDS);
     }));
     hide_driver_cancellations();
 }
 
-/// Keeps the MongoDB driver's harmless panics at shutdown from the current panic hook, and passes on all others.
+/// Hides the MongoDB driver's harmless panics at shutdown from the current panic hook, and passes on all others.
 ///
 /// The driver assumes that the tasks of its connection pool never end. When the runtime shuts down and cancels them, a
-/// task that is asking for a connection panics just before it would have been cancelled, too.
+/// task that is requesting a connection panics just before it would have been cancelled too.
 pub fn hide_driver_cancellations() {
     let report = panic::take_hook();
     panic::set_hook(Box::new(move |panic| {
@@ -121,7 +121,7 @@ pub fn hide_driver_cancellations() {
 }
 
 fn is_driver_cancellation(panic: &PanicHookInfo<'_>) -> bool {
-    /// The driver's source file, and the error that it unwraps there.
+    /// Each known panic, as the driver's source file and the error that it unwraps there.
     const KNOWN: [(&str, &str); 3] = [
         ("src/runtime/join_handle.rs", "JoinError::Cancelled"),
         ("src/cmap/connection_requester.rs", "SendError"),
@@ -132,12 +132,12 @@ fn is_driver_cancellation(panic: &PanicHookInfo<'_>) -> bool {
     file.contains("mongodb") && KNOWN.iter().any(|(source, error)| file.ends_with(source) && message.contains(error))
 }
 
-/// Lines of the log.
+/// A log writer that queues its lines for standard error.
 #[derive(Clone, Copy, Debug)]
 pub struct Log;
 
 impl Write for Log {
-    /// The log writes a line at a time.
+    /// Queues one line. The logger always passes a complete line per call.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let text = String::from_utf8_lossy(line);
         drop(PEN.try_send(Said::Line(printable_json(&text).as_bytes().to_vec())));
@@ -149,7 +149,7 @@ impl Write for Log {
     }
 }
 
-/// The message and the fields of a line of the text log, with their control characters escaped.
+/// Formats the message and fields of a text log line with their control characters escaped.
 pub struct PrintableFields;
 
 impl<'w> FormatFields<'w> for PrintableFields {

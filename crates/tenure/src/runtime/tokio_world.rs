@@ -1,4 +1,4 @@
-//! The world of production.
+//! The production implementation of `World`, on top of Tokio.
 
 use std::time::Duration;
 
@@ -12,14 +12,14 @@ use super::{
     critical_task::{self, Process},
 };
 
-/// This machine's clock, these threads, this process.
+/// A `World` that uses the machine's clock and a Tokio runtime in this process.
 #[derive(Debug, Clone)]
 pub struct TokioWorld {
     threads: Handle,
 }
 
 impl TokioWorld {
-    /// Tasks are done on these threads.
+    /// Creates a world that spawns its tasks on the given runtime.
     pub fn on(threads: Handle) -> TokioWorld {
         TokioWorld { threads }
     }

@@ -1,7 +1,7 @@
-//! Do the threads of the data path still take turns?
+//! Detects whether the data path's threads are still making progress.
 //!
-//! A node whose pipelines block every thread keeps no promise, and yet its session would be renewed by
-//! threads of its own. So renewals wait for a sign of life from the others.
+//! A node whose pipelines block every data thread cannot run its flows, but the control threads would keep renewing its
+//! session. Renewals therefore require a recent heartbeat from the data threads.
 
 use std::{
     sync::{
@@ -14,16 +14,16 @@ use std::{
 use tenure_connect::world::World;
 use tenure_core::moment::Moment;
 
-/// How often a sign is given.
+/// How often the data threads record a heartbeat.
 const EVERY: Duration = Duration::from_millis(500);
-/// Without a sign for this long the node is no use to anyone. Generous: a machine that is merely slow
-/// would lose its flows to others that are as slow.
+/// Time without a heartbeat after which the data threads count as blocked. It is generous, because otherwise a merely
+/// slow machine would lose its flows to others that are just as slow.
 pub const SILENCE_MAX: Duration = Duration::from_secs(10);
 
-/// A watchdog that asks less often than this was not running, and the others were not either.
+/// A gap of this length between two checks means that the whole process was paused, including the data threads.
 const ASLEEP: Duration = Duration::from_secs(3);
 
-/// See the module's head.
+/// Monitors the heartbeat of the data path's threads.
 #[derive(Debug)]
 pub struct Watchdog {
     last: Arc<AtomicU64>,
@@ -31,19 +31,19 @@ pub struct Watchdog {
     missed: bool,
 }
 
-/// What is known of the threads.
+/// The result of a heartbeat check.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Beat {
-    /// They took a turn lately.
+    /// The threads have run recently.
     Heard,
-    /// They have just been found silent.
+    /// This check is the first to find the threads blocked.
     Stopped,
-    /// They are silent still.
+    /// The threads are still blocked.
     Missing,
 }
 
 impl Watchdog {
-    /// Begins; `threads` are the ones that are to be watched.
+    /// Starts the heartbeat task on `threads`, the threads to monitor.
     pub fn start(threads: &Arc<dyn World>) -> Watchdog {
         let now = threads.now();
         let pulse = Watchdog { last: Arc::new(AtomicU64::new(now.0)), asked: now, missed: false };
@@ -57,10 +57,10 @@ impl Watchdog {
         pulse
     }
 
-    /// To be asked about once a second.
+    /// Checks the heartbeat. Call this about once a second.
     pub fn listen(&mut self, now: Moment) -> Beat {
         if now.since(self.asked) >= ASLEEP {
-            // The process was frozen, or the machine slept: the threads get their time anew.
+            // The process was frozen or the machine was suspended, so restart the timeout.
             self.last.fetch_max(now.0, Ordering::Relaxed);
         }
         self.asked = now;
@@ -88,7 +88,7 @@ mod tests {
         (runtime, pulse)
     }
 
-    /// Asks every second until then.
+    /// Checks the watchdog once a second for `span`, and returns the last result.
     fn listen_until(pulse: &mut Watchdog, from: Moment, span: Duration) -> Beat {
         let seconds = span.as_secs();
         (1..=seconds).map(|second| pulse.listen(from.after(Duration::from_secs(second)))).last().unwrap()

@@ -1,4 +1,4 @@
-//! A watch that is kept open: opened again when it ends, and when it has stalled.
+//! A store watch that is reopened automatically when it ends or stalls.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,12 +19,12 @@ use crate::{
     records::{core_revision, decode_watch::watch_event},
 };
 
-/// How long a watch that could not be opened, or has ended, waits before the next try.
+/// Delay before reopening a watch that has ended or could not be opened.
 const REOPEN_AFTER: Duration = Duration::from_millis(200);
-/// How often it is asked whether a silent watch is stalled.
+/// How often to check whether an idle watch has stalled.
 const DOUBT_EVERY: Duration = Duration::from_millis(250);
 
-/// See the module's head. Dropping it ends the watch.
+/// A store watch that is reopened when it ends or stalls. Dropping this value closes the watch.
 pub struct Watcher {
     what: &'static str,
     world: Arc<dyn World>,
@@ -38,8 +38,9 @@ pub struct Watcher {
 }
 
 impl Watcher {
-    /// Listens to these prefixes; `what` names it in the log. `committed` is what the renewals of the
-    /// node's session prove to be committed: a watch that does not reach it soon is stalled.
+    /// Watches the given key prefixes. `what` names the watch in the log. `committed` is the latest revision that the
+    /// node's lease renewals have shown to be committed. A watch that does not reach that revision soon counts as
+    /// stalled.
     pub fn new(
         what: &'static str,
         world: Arc<dyn World>,
@@ -50,8 +51,8 @@ impl Watcher {
         Watcher { what, world, store, prefixes, committed, watch: None, seen: None, hearing: StallDetector::default() }
     }
 
-    /// The next changes. A watch that was opened again goes on where the former one was, or begins
-    /// with a list.
+    /// Returns the next batch of changes. A reopened watch either resumes where the previous one stopped, or starts
+    /// with a full listing.
     pub async fn next(&mut self) -> Vec<Change> {
         loop {
             if let Some(batch) = self.listen().await {
@@ -65,7 +66,7 @@ impl Watcher {
         }
     }
 
-    /// Keeps the read model current for as long as the process lives, and tells the coordinator the same.
+    /// Keeps the read model current until the process exits, and forwards the same events to the coordinator task.
     pub async fn keep_current(
         mut self,
         read_model: ReadModel,
@@ -73,13 +74,13 @@ impl Watcher {
     ) {
         loop {
             let events: Vec<WatchEvent<Fact>> = self.next().await.into_iter().filter_map(watch_event).collect();
-            // A server without a coordinator of its own has nobody to tell.
+            // The send fails if this server runs no coordinator task, which is harmless.
             drop(coordinator.send(events.clone()));
             read_model.watched(self.world.now(), events);
         }
     }
 
-    /// None if nothing came for a while.
+    /// Waits briefly for the next batch of changes, and returns `None` if none arrives.
     async fn listen(&mut self) -> Option<Vec<Change>> {
         let Some(watch) = &mut self.watch else {
             match self.store.watch(self.prefixes.clone(), self.seen).await {
@@ -101,11 +102,11 @@ impl Watcher {
 
     fn doubt(&mut self) {
         let now = self.world.now();
-        // With a slow store, the server behind the watch learns of a commit later, so the wait starts later.
+        // With a slow store, the server that serves the watch learns of commits later, so allow extra time.
         let allowance = self.store.scale_timeout(STALLED_AFTER).saturating_sub(STALLED_AFTER);
         self.hearing.expect(now.after(allowance), *self.committed.borrow());
         if self.hearing.must_reopen(now) {
-            warn!("the watch on {} is behind what the store has committed; opening it again", self.what);
+            warn!("the watch on {} has fallen behind the store; reopening it", self.what);
             self.watch = None;
         }
     }
@@ -137,10 +138,10 @@ mod tests {
 
         store.stall_watches();
         let committed = put(&store, "a/2").await;
-        // As far as anybody knows, nothing is missed.
+        // The watcher does not know of the new commit yet, so it has no reason to reopen the watch.
         assert!(timeout(STALLED_AFTER * 2, watcher.next()).await.is_err());
         known.send_replace(committed);
-        let heard = timeout(STALLED_AFTER * 30, watcher.next()).await.expect("it hears again");
+        let heard = timeout(STALLED_AFTER * 30, watcher.next()).await.expect("the reopened watch delivers the change");
         assert!(matches!(heard.first(), Some(Change::Put(entry)) if entry.key == "a/2".into()), "{heard:?}");
     }
 }

@@ -1,4 +1,4 @@
-//! A server's side of the API for export, import and losses.
+//! Handles the API requests for export, import and acknowledging data loss.
 
 use std::sync::Arc;
 

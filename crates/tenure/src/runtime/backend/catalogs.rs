@@ -1,4 +1,4 @@
-//! What the API asks of a server about catalogs and sealed secrets.
+//! Handles the API requests for catalogs and sealed secrets.
 
 use std::ops::Bound;
 
@@ -28,7 +28,7 @@ use crate::{
     runtime::calls::{PATIENCE, TRIES},
 };
 
-/// How many flows a preview shows in full.
+/// Number of flows that a catalog preview shows in full.
 const SAMPLES: usize = 3;
 
 impl CatalogBackend for ServerBackend {
@@ -98,13 +98,15 @@ impl CatalogBackend for ServerBackend {
 }
 
 impl ServerBackend {
-    /// Refuses a catalog that a live node cannot read. Its secrets must be open, because they may hold placeholders.
+    /// Rejects a catalog that a live node is too old to read. The catalog's secrets must not be sealed yet, because
+    /// they may contain placeholders.
     pub(in crate::runtime) fn check_nodes_can_read(&self, document: &CatalogDocument) -> Result<(), Refusal> {
         let unread = unread_catalog(document, self.read_model.snapshot().records().versions());
         unread.map_or(Ok(()), |unread| Err(Refusal::OlderNode(unread)))
     }
 
-    /// Commits what `plan` makes of the cluster state as it is now, and plans anew if something came in between.
+    /// Commits the transaction that `plan` builds from the current cluster state. Plans again if a concurrent write
+    /// conflicts with it.
     async fn write<T>(
         &self,
         plan: impl Fn(&ClusterSnapshot) -> Result<(T, Txn), Refusal>,
@@ -152,7 +154,10 @@ fn changed(snapshot: &ClusterSnapshot, name: &CatalogName, change: CatalogChange
         }
         CatalogChange::Approve(digest) => {
             if !sync.approve_wave(digest) {
-                let why = format!("{digest} is not what {name} holds now; see `tenure catalog show {name}`");
+                let why = format!(
+                    "{digest} does not match the changes that {name} is waiting to have approved; see `tenure \
+                     catalog show {name}`"
+                );
                 return Err(Refusal::NotNow(why));
             }
         }
@@ -160,7 +165,8 @@ fn changed(snapshot: &ClusterSnapshot, name: &CatalogName, change: CatalogChange
     Ok(catalogs::put_sync(state, name, Some(&sync)))
 }
 
-/// The next records that a former key has sealed, sealed anew: a catalog, or flows after that one, and the last of them.
+/// Builds a transaction that re-seals the next records that still use an old key: either one catalog, or a batch of
+/// flows whose IDs follow `after`. Also returns the ID of the last flow in the batch.
 fn resealed_records(state: &ClusterState, after: Option<&FlowId>, keyring: &Keyring) -> (Option<FlowId>, Txn) {
     for there in state.catalogs.values() {
         if let Some(document) = resealed(&there.value.document, keyring) {
@@ -182,7 +188,7 @@ fn resealed_records(state: &ClusterState, after: Option<&FlowId>, keyring: &Keyr
     (last, txn)
 }
 
-/// None if no former key has sealed anything of it.
+/// Re-seals a document with the current key. Returns `None` if none of its secrets uses an old key.
 fn resealed<D: HasSecrets>(document: &D, keyring: &Keyring) -> Option<D> {
     let is_old = |secret: &Secret| matches!(secret, Secret::Sealed(sealed) if sealed.key() != keyring.current() && keyring.has(sealed.key()));
     let mut document = document.clone();

@@ -1,4 +1,4 @@
-//! A control plane's call: read, decide, commit, and again until there is an answer.
+//! Handles a control plane's request about a transfer by repeating read, decide and commit until there is a response.
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,17 +22,18 @@ use crate::{
     records::{keys, requests},
 };
 
-/// A control plane waits on its one thread for transfers, so it is let go soon, and repeats its call.
+/// Maximum time to work on a request. The control plane handles all transfers on a single thread, so it is better to
+/// fail quickly and let it retry.
 const CALL_WITHIN: Duration = Duration::from_secs(5);
-/// What was sent to a leader that is gone is not waited for longer.
+/// Timeout for one attempt. It limits the wait for a request that was sent to a store leader that has since failed.
 const TRY_WITHIN: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// How one try ended.
+/// The outcome of one attempt.
 enum Tried {
     Decided(Result<Signaled, Denial>),
     Committed,
-    /// By the record of that revision a stop is under way.
+    /// A stop is in progress according to the flow record at this revision.
     Stopping(Revision),
 }
 
@@ -100,11 +101,11 @@ impl ServerBackend {
         };
         match keyring::opened(Text::Secret(ingest.token.clone()), &*self.keys).await {
             Ok(Text::Secret(Secret::Value(token))) => Ok(Signaled { state, profile, token: Some(token) }),
-            _ => Err(Refusal::Unavailable("the transfer's token cannot be opened".to_owned())),
+            _ => Err(Refusal::Unavailable("cannot decrypt the transfer's access token".to_owned())),
         }
     }
 
-    /// Ends when this server's own knowledge gives no more reason to wait.
+    /// Waits until this server's read model shows that the request no longer needs to wait for the stop.
     async fn stop_of(&self, id: &FlowId, signal: &Signal, since: Revision) {
         let mut revisions = self.read_model.revisions();
         let waits = || {

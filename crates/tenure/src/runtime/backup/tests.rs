@@ -16,7 +16,7 @@ use crate::{
     runtime::{losses, tokio_world::TokioWorld},
 };
 
-/// An empty cluster in memory. Its secret gives a wrapping key of 32 times that byte.
+/// Creates an empty in-memory cluster whose wrapping key is the byte `secret` repeated 32 times.
 async fn cluster(id: &str, lineage: u64, secret: u8) -> Backups {
     let (world, store): (Arc<dyn World>, Arc<dyn Store>) =
         (Arc::new(TokioWorld::on(Handle::current())), Arc::new(Memory::new()));
@@ -63,7 +63,7 @@ impl Backups {
         export::record(&self.all().await, key).unwrap()
     }
 
-    /// A flow with its secrets opened.
+    /// Reads a flow and decrypts its secrets.
     async fn flow(&self, id: &str) -> Flow {
         let mut flow: Flow = self.get(&format!("flow/{id}")).await.unwrap();
         self.keys.for_comparing().await.unwrap().open(&mut flow);
@@ -79,7 +79,8 @@ impl Backups {
         self.import(ImportRequest { export: export.clone(), old_keys, check_only: false }, &[]).await
     }
 
-    /// Does what the journal's recovery does to an emptied table. Returns a server's copy from before.
+    /// Simulates the journal's recovery from an emptied table. Returns a server's copy of the records from before the
+    /// loss.
     async fn empty(&self) -> Arc<Snapshot> {
         let before = self.all().await;
         self.commit(before.entries.iter().fold(Txn::new(), |txn, it| txn.delete(it.key.clone()))).await.unwrap();
@@ -88,7 +89,7 @@ impl Backups {
     }
 }
 
-/// A cluster with the secret 1, a catalog and three flows.
+/// Creates a cluster with the secret `1`, one catalog and three flows.
 async fn source() -> Backups {
     let source = cluster("old", 900, 1).await;
     let template = json!({ "catalog": "c", "from": { "file": { "path": "/rows.json" } }, "flow": document("c.${id}") });
@@ -147,7 +148,7 @@ async fn a_rejected_import_writes_nothing() {
     let before = target.all().await;
     for (export, secret, words) in [
         (export.clone(), None, "--old-secret-file FILE, or add it to TENURE_SECRET"),
-        (export.clone(), Some(3), "does not open"),
+        (export.clone(), Some(3), "cannot decrypt"),
         (edited(&export, "\"h:1\"", "\"no port\""), Some(1), "is not valid"),
         (edited(&export, "\"lines\"", "\"avro\""), Some(1), "cannot read the flow c.1"),
         (edited(&export, "\"c.2\"", "\"c.1\""), Some(1), "c.1 occurs twice"),
@@ -175,7 +176,7 @@ async fn only_a_caller_with_the_secret_can_edit_a_record_with_sealed_secrets() {
     let refusal = source.take(&copy, None).await.unwrap_err().to_string();
     assert!(refusal.contains("copy has sealed secrets and does not match its signature"), "{refusal}");
     source.take(&ExportView { sealing: None, catalogs: Vec::new(), ..copy }, None).await.unwrap();
-    assert!(source.flow("copy").await.has_secret(Secret::is_sealed), "the cluster's own keys do not open it");
+    assert!(source.flow("copy").await.has_secret(Secret::is_sealed), "the cluster's own keys cannot decrypt it");
 
     source.take(&edited(&export, "\"c.2\"", "\"mine\""), Some(1)).await.unwrap();
     assert_eq!(source.flow("mine").await, flow("mine"));
@@ -213,7 +214,7 @@ async fn an_emptied_store_is_written_back_and_counted_once() {
     let lagging = Arc::new(cluster.all().await);
     cluster.put(suspended("latest")).await;
     let before = cluster.empty().await;
-    // The first server knows less than the others, and exits after it has recorded the loss.
+    // The first server has an older copy than the others, and exits after recording the loss.
     let plan = records::losses::plan(&lagging, &cluster.all().await).unwrap();
     cluster.commit(plan.txn.unwrap()).await.unwrap();
     assert_eq!(cluster.loss().await, Some(Loss { flows: 3, catalogs: 1, is_restored: false }));

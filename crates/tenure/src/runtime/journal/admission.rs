@@ -1,7 +1,8 @@
 //! Keeps a server with the wrong secret out of a running cluster.
 //!
-//! The database does not know the cluster's secret, so such a server could open the journal, become ready and replace the
-//! working servers in a rolling deployment, although it can reach no other node and open no sealed secret.
+//! The database does not know the cluster's secret. Without this check, such a server could open the journal, become
+//! ready and replace the working servers in a rolling deployment, even though it can neither reach other nodes nor
+//! decrypt sealed secrets.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,11 +21,11 @@ use tracing::Level;
 use super::waiting::WaitReporter;
 use crate::runtime::clock;
 
-/// Servers that are gone delay a start by at most this.
+/// Timeout for probing another server. It limits how long a dead server can delay startup.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Returns when no server that still renews leases rejects this one.
+/// Waits until no live server rejects this one. A server is live if it still renews leases.
 pub(super) async fn wait_until_accepted(
     driver: &Arc<dyn Driver>,
     transport: &dyn Transport,
@@ -54,7 +55,7 @@ pub(super) async fn wait_until_accepted(
     }
 }
 
-/// A server that the lease rows name, the tags of those rows, and its response to a probe.
+/// A server listed in the lease rows, the tags of those rows, and the server's response to a probe.
 struct Observation {
     server: ServerLease,
     tags: BTreeSet<u64>,
@@ -68,9 +69,10 @@ struct Rejections(BTreeMap<ServerLease, Rejection>);
 struct Rejection {
     why: String,
     tags: BTreeSet<u64>,
-    /// When a renewal was last seen, or else the first rejection.
+    /// When a lease renewal was last observed or, if there was none, when the first rejection occurred.
     since: Moment,
-    /// Whether a renewal has been seen. Otherwise the rows may be stale, and the address another process's by now.
+    /// Whether a lease renewal has been observed. Without one the rows may be stale, and the address may now belong to
+    /// another process.
     is_renewing: bool,
 }
 
@@ -93,16 +95,17 @@ impl Rejections {
         }
     }
 
-    /// Rows that have not changed for a session's `ttl` are stale, and do not block.
+    /// Returns why this server must keep waiting, if it must. Lease rows that have not changed for a session's `ttl`
+    /// are stale and are ignored.
     fn reason_to_wait(&self, now: Moment, ttl: Duration) -> Option<String> {
         let current = self.0.iter().filter(|(_, rejection)| now.since(rejection.since) < ttl);
         let (ServerLease { addr, name }, Rejection { why, is_renewing, .. }) =
             current.min_by_key(|(_, rejection)| !rejection.is_renewing)?;
         Some(match is_renewing {
             true => format!(
-                "this server has another secret than the running server {name} at {addr} ({why}), so it does not open the \
-                 store. Start it with the cluster's secret; to change the secret, first give every node both \
-                 (TENURE_SECRET=\"NEW OLD\")"
+                "this server's secret differs from that of the running server {name} at {addr} ({why}), so \
+                 it will not open the store. Start it with the cluster's secret; to change the secret, first \
+                 give every node both (TENURE_SECRET=\"NEW OLD\")"
             ),
             false => format!(
                 "{addr} rejects this server ({why}); waiting up to {ttl:?} to see whether {name} still runs there"
@@ -115,7 +118,8 @@ impl Rejections {
 mod tests {
     use super::*;
 
-    /// Whether the start waits after each observation: its second, the tag of the lease row, and the probe's result.
+    /// Returns whether startup has to wait after each step. A step is a time in seconds, a lease row tag and a probe
+    /// result.
     fn waits<const N: usize>(steps: [(u64, u64, Probed); N]) -> [bool; N] {
         let (begin, mut rejections) = (clock::now(), Rejections::default());
         steps.map(|(second, tag, probed)| {
@@ -127,7 +131,7 @@ mod tests {
     }
 
     fn rejected() -> Probed {
-        Probed::Rejected("it has another secret than this node".to_owned())
+        Probed::Rejected("its secret differs from this node's".to_owned())
     }
 
     fn silent() -> Probed {

@@ -1,4 +1,4 @@
-//! How a node reaches the database that holds the store.
+//! Connects a node to the database that holds the store.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,12 +16,12 @@ use tracing::Level;
 use super::waiting::WaitReporter;
 use crate::{config, runtime::error::StartError};
 
-/// A pause before a database that could not be reached is tried again.
+/// Delay before retrying an unreachable database.
 const AGAIN: Duration = Duration::from_secs(1);
-/// The timeout of a connection to DynamoDB. Scaled with the RPC timeout.
+/// Timeout for connecting to DynamoDB. Scaled with the RPC timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A table that is not opened yet.
+/// The settings of a table that has not been opened yet.
 enum Table<'a> {
     Postgres(Login, &'a str),
     DynamoDb(Box<DynamoDb>, &'a str),
@@ -38,10 +38,11 @@ impl Table<'_> {
     }
 }
 
-/// The database's table, and where it is, for people. It is waited for, because containers start in any order.
+/// Opens the store's table and returns it with a human-readable location. Waits for an unreachable database, because
+/// containers start in any order.
 ///
 /// # Errors
-/// Somebody has to do something first; what.
+/// The problem requires action by an operator. The message says what to do.
 pub(super) async fn table(
     options: &config::Config,
     database: &config::JournalDatabase,
@@ -55,7 +56,7 @@ pub(super) async fn table(
             Ok(driver) => return Ok((driver, place)),
             Err(Unopened::Unusable(why)) => return Err(fault(why)),
             Err(Unopened::Away(why)) => {
-                waiting.report(Level::WARN, &format!("the store cannot be reached, and is tried again: {why}"));
+                waiting.report(Level::WARN, &format!("cannot reach the store: {why}; retrying"));
             }
         }
         sleep(AGAIN).await;

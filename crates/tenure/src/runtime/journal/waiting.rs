@@ -1,4 +1,4 @@
-//! Reports why the start of a node is waiting.
+//! Reports why a node's startup is delayed.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::runtime::{clock, stderr};
 /// A reason that has not changed is logged again at this interval.
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Passes each reason to `/readyz` and to the log.
+/// Reports the reason for a delayed startup to `/readyz` and to the log.
 #[derive(Default)]
 pub(super) struct WaitReporter {
     hook: WaitHook,

@@ -1,4 +1,4 @@
-//! How a node that keeps no part of the store finds those that do: the database names them.
+//! Lets a worker discover the servers by reading their addresses from the database.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,18 +11,19 @@ use tracing::{Level, warn};
 use super::{raft_timing, reach, waiting::WaitReporter};
 use crate::{config, runtime::error::StartError};
 
-/// The pause between two queries for the servers.
+/// Delay between two queries for the list of servers.
 const AGAIN: Duration = Duration::from_secs(1);
-/// Servers that are silent for so long may all have been replaced.
+/// If no server has responded for this long, they may all have been replaced, so the worker queries the database again.
 const SILENT: Duration = Duration::from_secs(3);
-/// The longest pause while none of those that the database names answers: a hundred workers may ask.
+/// Maximum delay between queries while none of the listed servers responds. It limits the load from a hundred workers
+/// polling at once.
 const SELDOM: Duration = Duration::from_secs(30);
 
-/// The store of a process that keeps no part of it: through the servers that the database names. While the
-/// start waits, `waiting` receives the reason.
+/// Connects a worker to the store through the servers listed in the database. If the start is delayed, `waiting` is
+/// called with the reason.
 ///
 /// # Errors
-/// The database is not as it has to be, with the remedy.
+/// The database is not set up correctly. The message includes the remedy.
 pub async fn remote(
     options: &config::Config,
     database: &config::JournalDatabase,
@@ -35,7 +36,7 @@ pub async fn remote(
     Ok(remote)
 }
 
-/// Asks the database where the servers are, until it names one, and leaves it alone.
+/// Polls the database until it lists at least one server, then disconnects and returns the addresses.
 async fn find(
     options: &config::Config,
     database: &config::JournalDatabase,
@@ -47,7 +48,7 @@ async fn find(
             Ok(servers) if !servers.is_empty() => return Ok(servers.into_iter().map(|server| server.addr).collect()),
             Ok(_) => {
                 waiting
-                    .report(Level::INFO, &format!("{place} names no server yet; this worker waits for the first one"));
+                    .report(Level::INFO, &format!("no server is registered in {place} yet; waiting for the first one"));
             }
             Err(failed) => {
                 waiting
@@ -58,11 +59,12 @@ async fn find(
     }
 }
 
-/// All servers may be replaced while a worker lives on.
+/// Looks up the servers again whenever none responds, because they may all be replaced while a worker keeps running.
 async fn find_again(remote: Remote, options: config::Config, database: config::JournalDatabase) {
     let mut pause = AGAIN;
     loop {
-        // As soon as they are: this worker's session goes on if it finds others before it ends.
+        // Query as soon as the threshold is reached. The worker keeps its session if it finds new servers before the
+        // session expires.
         let left = SILENT.saturating_sub(remote.silent_for());
         if !left.is_zero() {
             pause = AGAIN;
@@ -71,14 +73,17 @@ async fn find_again(remote: Remote, options: config::Config, database: config::J
         }
         match find(&options, &database, &mut WaitReporter::default()).await {
             Ok(addrs) => remote.seek(addrs),
-            Err(StartError(why)) => warn!("no server answers, and the database does not say where others are: {why}"),
+            Err(StartError(why)) => warn!(
+                "no server is responding, and the list of servers cannot be read from the database: {why}; retrying"
+            ),
         }
         sleep(varied(pause)).await;
         pause = (pause * 2).min(SELDOM);
     }
 }
 
-/// Between half of it and all of it: all workers have lost the servers at the same moment.
+/// Returns a random duration between half of `pause` and all of it. The jitter is needed because all workers lose their
+/// servers at the same moment.
 fn varied(pause: Duration) -> Duration {
     let share = getrandom::u32().unwrap_or_default() % 500;
     pause * (500 + share) / 1_000

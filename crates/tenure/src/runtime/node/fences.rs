@@ -1,4 +1,5 @@
-//! Fences in sinks, raised and looked at on the data path's threads. The node hears what came of it.
+//! Raises and queries fences in sinks. The work runs on the data path's threads, and the results are sent to the node
+//! state machine.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,20 +17,20 @@ use tracing::info;
 
 use super::{super::pipelines::Pipelines, Shell};
 
-/// Looking at the fences takes this long at most; silence is an answer, too.
+/// Timeout for querying fences. A timeout is reported to the state machine as a result of its own.
 const LOOK_PATIENCE: Duration = Duration::from_millis(900);
-/// Raising a fence without an answer for this long has failed (it is tried again).
+/// Timeout for one attempt to raise a fence. A failed attempt is retried.
 const FENCE_PATIENCE: Duration = Duration::from_secs(10);
-/// The same when a person has said not to insist.
+/// Timeout for raising a fence during a stop with `--force`.
 const FENCE_PATIENCE_FORCED: Duration = Duration::from_secs(2);
-/// How long the fence of a sink that the flow has left waits for another try; doubled each time.
+/// Initial delay before retrying to raise the fence in a flow's former sink. It doubles after each failure.
 const FORMER_RETRY: Duration = Duration::from_secs(1);
 const FORMER_RETRY_MAX: Duration = Duration::from_secs(60);
 
 impl Shell {
-    /// A holder that still writes to a sink that the flow has left is refused there as soon as that can be
-    /// done; it is tried for as long as this attempt lasts. Nothing waits for it: a stop raises these
-    /// fences again, and insists.
+    /// Raises the fences in the flow's former sinks in the background, so that they reject any earlier holder that is
+    /// still writing. Retries for as long as this pipeline attempt runs. Nothing waits for the result, because a stop
+    /// raises these fences again and does wait.
     pub(super) fn fence_off_former_sinks(
         &self,
         flow: &FlowId,
@@ -50,8 +51,8 @@ impl Shell {
         }));
     }
 
-    /// Everywhere at once: the flow may have been moved from one sink to another, and a holder that has
-    /// not heard of it writes to the former one.
+    /// Raises the fence in the current sink and all former sinks concurrently. The flow's sink may have been changed,
+    /// and a holder that has not seen the change still writes to the former one.
     pub(super) fn close_fence(&self, flow: FlowId, token: Token, order: &InboxOrder, fenced_before: FencedBefore) {
         let patience = if order.flow.force { FENCE_PATIENCE_FORCED } else { FENCE_PATIENCE };
         let forms: Vec<Document> = order.flow.forms(fenced_before).cloned().collect();
@@ -60,7 +61,7 @@ impl Shell {
             let closings = forms.iter().map(|document| this.close(&flow, token, document, patience));
             let mut closed = join_all(closings).await.into_iter();
             let present = closed.next().unwrap_or(Closed::Done);
-            // A node that holds a greater token in a sink that was left keeps ours out, which is what we want.
+            // A greater token in a former sink already fences ours off, so it counts as success.
             let closed = closed.map(Closed::or_above).fold(present, worse);
             drop(to_node.send(Input::FenceClosed(flow, token, closed)));
         }));
@@ -80,11 +81,11 @@ impl Shell {
         self.pipelines.spawn(Box::pin(async move {
             let mut seen = world.within(LOOK_PATIENCE, looking).await.unwrap_or_default();
             for flow in names {
-                let look = match seen.remove(&flow) {
+                let result = match seen.remove(&flow) {
                     Some(Ok(token)) => FenceLook::Fence(token),
                     Some(Err(_)) | None => FenceLook::Silence,
                 };
-                drop(to_node.send(Input::Looked(flow, look)));
+                drop(to_node.send(Input::Looked(flow, result)));
             }
         }));
     }
@@ -94,18 +95,18 @@ impl Shell {
 struct Closer {
     pipelines: Pipelines,
     holder: Holder,
-    /// The flow's, so that a feed that shall begin anew does so even if nobody claims the sink before the
-    /// flow is removed.
+    /// The flow's origin. It is written to the fence so that a restart from the start takes effect even if no holder
+    /// claims the sink before the flow is removed.
     origin: u64,
     validity: Validity,
 }
 
 impl Closer {
-    /// False if the attempt ended before it was done.
+    /// Raises the fence, retrying for as long as the pipeline attempt runs. Returns false if the attempt ended first.
     async fn close_while_running(&self, flow: &FlowId, token: Token, document: &Document) -> bool {
         let mut wait = FORMER_RETRY;
         while let Closed::Failed(reason) = self.close(flow, token, document, FENCE_PATIENCE).await {
-            info!(%flow, %token, %reason, "the fence of a sink that the flow has left is not raised yet");
+            info!(%flow, %token, %reason, "cannot raise the fence in a sink that the flow used earlier; retrying");
             self.pipelines.data().sleep(wait).await;
             if self.pipelines.gauge(flow).is_none_or(|(runs, _)| runs != token) {
                 return false;
@@ -126,17 +127,18 @@ impl Closer {
             Some(Ok(())) => Closed::Done,
             Some(Err(ClaimError::Higher(stored))) => Closed::Higher(stored),
             Some(Err(ClaimError::Failed(Reason { code, detail }))) => {
-                Closed::Failed(Reason::new(code, format!("the fence in {sink} is not raised: {detail}")))
+                Closed::Failed(Reason::new(code, format!("cannot raise the fence in {sink}: {detail}")))
             }
             None => Closed::Failed(Reason::new(
                 Code::SinkUnreachable,
-                format!("the fence in {sink} is not raised: no answer within {} s", patience.as_secs()),
+                format!("cannot raise the fence in {sink}: timed out after {} s", patience.as_secs()),
             )),
         }
     }
 }
 
-/// Of two answers the one that says less. A greater token keeps ours out; a failure keeps nobody out.
+/// Returns the result with the weaker guarantee. A greater token still fences ours off, whereas a failure fences off no
+/// writer.
 fn worse(a: Closed, b: Closed) -> Closed {
     match (a, b) {
         (Closed::Failed(reason), _) | (_, Closed::Failed(reason)) => Closed::Failed(reason),

@@ -1,4 +1,4 @@
-//! What a node can say of its own flows without any server. Its loop answers between two turns.
+//! Queries about a node's own flows that need no server. The node's loop runs them between two iterations.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -19,7 +19,8 @@ use crate::{read_model::ReadModel, status::NodeReport};
 pub(super) type Query = Box<dyn FnOnce(&mut Shell) + Send>;
 
 impl NodeHandle {
-    /// The flows that it holds. Their tokens are without the attempt, so a flow that fails again changes nothing.
+    /// Returns the flows that the node holds. The tokens omit the attempt number, so a flow that keeps failing does not
+    /// change the result.
     pub async fn held_flows(&self) -> BTreeMap<FlowId, Token> {
         let held = self.query(|Shell { machine, .. }| {
             machine
@@ -31,7 +32,7 @@ impl NodeHandle {
         held.await.unwrap_or_default()
     }
 
-    /// The orders of the flows that fail with an error that may be this node's fault.
+    /// Returns the inbox orders of the flows that are failing with an error that may be this node's fault.
     pub async fn failing_orders(&self) -> Vec<Arc<InboxOrder>> {
         let failing = self.query(|Shell { machine, .. }| {
             let flows = machine.flows().iter();
@@ -41,7 +42,7 @@ impl NodeHandle {
         failing.await.unwrap_or_default()
     }
 
-    /// A read model of that one flow, if the node holds it.
+    /// Returns a read model that contains only the given flow, if the node holds it.
     pub fn own_flow(&self, flow: FlowId) -> impl Future<Output = Option<(Moment, ReadModel)>> + use<> {
         let known = self.query(move |shell| shell.read_model_of(flow));
         async { known.await.ok()? }
