@@ -1,4 +1,4 @@
-//! A row of `tenure_flow_fence` as it was read, whatever is in it, and whether a row can be so.
+//! A row of `tenure_flow_fence` exactly as it was read, and the checks that it is well formed.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -7,11 +7,11 @@ use tenure_core::id::FlowId;
 
 use super::finding::Finding;
 
-/// The table of fence rows.
+/// The name of the fence table.
 pub const TABLE: &str = "tenure_flow_fence";
 
-/// A token as stored: lineage, epoch, attempt, compared in that order. Not [`tenure_core::token::Token`]:
-/// a damaged row may hold numbers that no token has.
+/// A fencing token as stored: lineage, epoch and attempt, compared in that order. This is not
+/// [`tenure_core::token::Token`], because a damaged row may hold values that are invalid for a token.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Rank(
     /// The lineage.
@@ -37,28 +37,29 @@ impl Serialize for Rank {
 /// A fence row.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Fence {
-    /// Whose it is.
+    /// The ID of the flow that the row belongs to.
     pub flow: String,
-    /// The greatest token that was claimed.
+    /// The greatest fencing token that has been claimed.
     pub token: Rank,
-    /// The process that holds it: 32 hex digits.
+    /// The ID of the process that holds the token, as 32 hex digits.
     pub holder: String,
     /// The number of the last durable batch.
     pub seq: i64,
-    /// The last batch's transaction.
+    /// Identifies the transaction that wrote the last batch.
     pub nonce: i64,
-    /// Where the feed goes on.
+    /// The position at which the feed resumes.
     pub position: Option<String>,
-    /// Rises when the flow begins anew: from the start, or for another table or field; 0 if it never did.
+    /// Increases when the flow starts again from scratch, either on request or because its table or position field
+    /// changed. It is 0 if that never happened.
     pub origin: i64,
 }
 
 /// Fence rows by flow.
 pub type Fences = BTreeMap<String, Fence>;
 
-/// What is said of a sink without the table of fence rows.
+/// Returns the finding for a sink that has no fence table.
 pub fn no_table() -> Finding {
-    Finding::note("no_fence_table", TABLE, "there is no such table", "no flow has ever claimed this sink")
+    Finding::note("no_fence_table", TABLE, "the table does not exist", "no flow has ever claimed this sink")
 }
 
 impl Fence {
@@ -67,20 +68,21 @@ impl Fence {
         self.position.as_deref()?.parse().ok()
     }
 
-    /// What no claim and no batch can have left behind.
+    /// Reports any values in the row that no claim or batch could have written.
     pub fn check(&self) -> Vec<Finding> {
         let Fence { flow, token: Rank(lineage, epoch, attempt), holder, seq, position, origin, .. } = self;
         let hex = holder.len() == 32 && holder.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
         let wrong = [
-            (FlowId::new(flow).is_err(), format!("{flow:?} is not a flow id")),
-            (*lineage < 0 || *epoch < 1, format!("{} is not a token", self.token)),
-            (!(0..=i64::from(u32::MAX)).contains(attempt), format!("{attempt} is not an attempt")),
-            (!hex, format!("{holder:?} is not a holder (32 hex digits)")),
-            (*seq < 0, format!("{seq} is not a batch number")),
-            (*seq == 0 && position.is_some(), "it has a position before the first batch".to_owned()),
-            (*origin < 0, format!("{origin} is not an origin")),
+            (FlowId::new(flow).is_err(), format!("{flow:?} is not a valid flow ID")),
+            (*lineage < 0 || *epoch < 1, format!("{} is not a valid fencing token", self.token)),
+            (!(0..=i64::from(u32::MAX)).contains(attempt), format!("{attempt} is not a valid attempt number")),
+            (!hex, format!("{holder:?} is not a valid holder ID (32 hex digits)")),
+            (*seq < 0, format!("{seq} is not a valid batch number")),
+            (*seq == 0 && position.is_some(), "the row has a position although no batch was written".to_owned()),
+            (*origin < 0, format!("{origin} is not a valid origin")),
         ];
-        let remedy = "Tenure writes no such row; find out who changed it, and restart the flow from a known position";
+        let remedy =
+            "Tenure never writes such a row; find out who changed it, and restart the flow from a known position";
         wrong
             .into_iter()
             .filter(|(is, _)| *is)
@@ -93,7 +95,7 @@ impl Fence {
 pub(super) mod tests {
     use super::*;
 
-    /// A healthy row: the first holder's, after `seq` batches.
+    /// Builds a well-formed fence row for the given epoch, after `seq` batches.
     pub(in super::super) fn fence(flow: &str, epoch: i64, seq: i64) -> Fence {
         Fence {
             flow: flow.to_owned(),
@@ -126,7 +128,7 @@ pub(super) mod tests {
         let said: Vec<String> = bad.check().into_iter().map(|f| f.what).collect();
         assert_eq!(said.len(), 6, "{said:?}");
         let early = Fence { seq: 0, ..fence("f", 1, 1) };
-        assert_eq!(early.check()[0].what, "it has a position before the first batch");
+        assert_eq!(early.check()[0].what, "the row has a position although no batch was written");
         assert!(early.check()[0].is_violation());
     }
 }

@@ -1,55 +1,55 @@
-//! What a check found: how bad, where, and what to do.
+//! The findings of a check, each with a severity, a location and a remedy.
 
 use std::fmt;
 
 use serde::Serialize;
 use tenure_core::text::printable;
 
-/// How bad it is.
+/// The severity of a finding.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Weight {
-    /// Tenure promises that this does not happen.
+    /// A violation of one of Tenure's guarantees.
     Violation,
-    /// Worth knowing; there are honest reasons for it.
+    /// Worth knowing, but may have a legitimate explanation.
     Note,
 }
 
-/// One thing that a check found.
+/// One problem or observation reported by a check.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct Finding {
-    /// How bad it is.
+    /// The severity.
     pub weight: Weight,
-    /// Stable and machine-readable, such as `hole`.
+    /// A stable, machine-readable code, such as `hole`.
     pub code: &'static str,
-    /// The flow it is about; none if it is about a table or a sink as a whole.
+    /// The flow concerned, or `None` if the finding is about a whole table or sink.
     pub flow: Option<String>,
-    /// Where it is: `trades.seq`, `tenure_flow_fence`.
+    /// The table or column concerned, such as `trades.seq` or `tenure_flow_fence`.
     pub place: String,
-    /// What is wrong.
+    /// A description of the problem.
     pub what: String,
-    /// What to do about it, or what explains it.
+    /// The suggested action, or a likely explanation.
     pub remedy: String,
 }
 
 impl Finding {
-    /// Something that must not be.
+    /// Creates a finding for a violated guarantee.
     pub fn violation(code: &'static str, place: &str, what: impl Into<String>, remedy: &str) -> Finding {
         let (what, remedy, place) = (what.into(), remedy.to_owned(), place.to_owned());
         Finding { weight: Weight::Violation, code, flow: None, place, what, remedy }
     }
 
-    /// Something worth knowing.
+    /// Creates an informational finding.
     pub fn note(code: &'static str, place: &str, what: impl Into<String>, remedy: &str) -> Finding {
         Finding { weight: Weight::Note, ..Finding::violation(code, place, what, remedy) }
     }
 
-    /// The same, about a flow.
+    /// Attributes the finding to a flow.
     pub fn of(self, flow: &str) -> Finding {
         Finding { flow: Some(flow.to_owned()), ..self }
     }
 
-    /// The same, no worse than a note if `excuse` says what may explain it.
+    /// Downgrades the finding to a note if `excuse` gives a possible explanation, which then replaces the remedy.
     pub fn unless(self, excuse: Option<&str>) -> Finding {
         match excuse {
             Some(excuse) => Finding { weight: Weight::Note, remedy: excuse.to_owned(), ..self },
@@ -57,13 +57,13 @@ impl Finding {
         }
     }
 
-    /// True for what must not be.
+    /// Returns whether the finding is a violation rather than a note.
     pub fn is_violation(&self) -> bool {
         self.weight == Weight::Violation
     }
 }
 
-/// One line: flow, place, what, remedy.
+/// Formats the finding on one line: flow, place, description and remedy.
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(flow) = &self.flow {
@@ -74,14 +74,14 @@ impl fmt::Display for Finding {
     }
 }
 
-/// The first three by name, and how many more: `1, 2, 3 and 6 more holes`.
+/// Lists the first three items and counts the rest: `1, 2, 3 and 6 more holes`.
 pub(super) fn some_of<T: fmt::Display>(items: impl IntoIterator<Item = T>, noun: &str) -> String {
     let mut items = items.into_iter();
     let first: Vec<T> = items.by_ref().take(3).collect();
     first_of(first, items.count(), noun)
 }
 
-/// These, and so many more.
+/// Lists the items in `first`, followed by the count of `more` items that are not shown.
 pub(super) fn first_of<T: fmt::Display>(first: Vec<T>, more: usize, noun: &str) -> String {
     let first: Vec<String> = first.iter().map(T::to_string).collect();
     match more {
@@ -99,8 +99,8 @@ mod tests {
     fn a_finding_is_one_line_with_flow_place_and_remedy() {
         let finding = Finding::violation("hole", "t.n", "17 is missing", "ask the feed").of("f");
         assert_eq!(finding.to_string(), "f: t.n: 17 is missing; ask the feed");
-        let noted = finding.unless(Some("it was kept aside"));
-        assert_eq!((noted.weight, noted.remedy.as_str()), (Weight::Note, "it was kept aside"));
+        let noted = finding.unless(Some("it was rejected"));
+        assert_eq!((noted.weight, noted.remedy.as_str()), (Weight::Note, "it was rejected"));
         assert!(!noted.is_violation());
     }
 

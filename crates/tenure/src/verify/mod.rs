@@ -1,19 +1,19 @@
-//! Checks that people run on their own sinks.
+//! The checks of `tenure verify`, which users run on their own sinks.
 //!
 //! ```text
 //!   target (which sinks, tables, flows)
-//!     | databases/ (a thin shell: it only asks)
+//!     | databases/ (a thin I/O layer that only runs queries)
 //!     v
-//!   facts --> fence, rows, roster    one moment, in one snapshot
-//!         --> watch                  two looks, one after the other
-//!         --> trail                  every change of a fence row, in the order of commits
+//!   facts --> fence, rows, roster    one point in time, from one snapshot
+//!         --> watch                  two consecutive polls
+//!         --> trail                  every change to a fence row, in commit order
 //!     |
 //!     v
 //!   findings
 //! ```
 //!
-//! Everything but `databases` is a function of facts. A finding that is a *violation* cannot come from a
-//! sink that only Tenure writes to; whatever may have an honest reason is a *note*.
+//! Everything except `databases` is a pure function of the facts. A *violation* is a finding that cannot occur in a
+//! sink that only Tenure writes to. Anything that may have a legitimate explanation is a *note*.
 
 pub mod fence;
 pub mod finding;

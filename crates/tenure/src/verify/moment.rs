@@ -1,4 +1,4 @@
-//! Everything about a sink at one moment, put together from what was read in one snapshot.
+//! Checks the state of a sink at one point in time, using the facts read from one snapshot.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,72 +12,78 @@ use super::{
     target::{CheckedSink, CheckedTable},
 };
 
-/// What a sink held at one moment.
+/// The contents of a sink at one point in time.
 #[derive(Clone, Debug, Default)]
 pub struct SinkFacts {
-    /// The fence rows; none if there is no such table.
+    /// The fence rows, or `None` if the fence table does not exist.
     pub fences: Option<Fences>,
-    /// What each fence's position speaks of, as [`tenure_connect::sink::about`] has it; none if no holder has
-    /// claimed the table yet.
+    /// The subject of each flow's position (its table and field), in the format of [`tenure_connect::sink::about`]. A
+    /// flow has no entry until a holder has claimed the table.
     pub about: BTreeMap<String, String>,
     /// Seconds since each fence row was last changed, by the database's clock.
     pub idle: BTreeMap<String, i64>,
-    /// What was kept aside, by flow.
+    /// The rejected records, by flow.
     pub aside: BTreeMap<String, RejectedRecords>,
-    /// The rows of each of the target's tables, in their order; none if there is no such table.
+    /// The row tallies for each of the target's tables, in the same order. An entry is `None` if that table does not
+    /// exist.
     pub tables: Vec<Option<Tallies>>,
-    /// None if everything was read in one snapshot. Otherwise the flows whose fence changed while the rows were read:
-    /// their rows may end at any position that the fence had in that time.
+    /// `None` if everything was read in one snapshot. Otherwise, the flows whose fence changed while the rows were
+    /// being read. Their rows may end at any position that the fence held during that time.
     pub moved: Option<BTreeSet<String>>,
 }
 
-/// What is shown of a flow, or of rows that no flow is known to have written.
+/// One line of the report. It describes a flow, or rows that cannot be attributed to any flow.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct Line {
-    /// The flow, or what the column that names flows holds.
+    /// The flow ID, or the value of the `--per` column.
     pub flow: Option<String>,
-    /// The token that the fence holds.
+    /// The fencing token in the fence row.
     pub token: Option<Rank>,
     /// The number of the last durable batch.
     pub seq: Option<i64>,
-    /// Where the feed goes on.
+    /// The position at which the feed resumes.
     pub position: Option<String>,
     /// Seconds since the fence row was last changed.
     pub idle_seconds: Option<i64>,
-    /// The table.
+    /// The name of the table that contains the rows.
     pub table: Option<String>,
-    /// Rows in it.
+    /// The number of rows.
     pub rows: Option<i64>,
-    /// The first number in them.
+    /// The lowest sequence number in the rows.
     pub first: Option<i64>,
-    /// The last number in them.
+    /// The highest sequence number in the rows.
     pub last: Option<i64>,
-    /// Records in `tenure_rejected`, which keeps the newest of each flow.
+    /// The number of records in `tenure_rejected`, which keeps only the newest for each flow.
     pub kept_aside: i64,
 }
 
 /// The result of a check.
 #[derive(Clone, PartialEq, Debug, Default, Serialize)]
 pub struct Report {
-    /// What was looked at.
+    /// One line for each flow or group of rows that was checked.
     pub flows: Vec<Line>,
-    /// What was found.
+    /// The violations and notes.
     pub findings: Vec<Finding>,
 }
 
-/// Judges what was read.
+/// Checks the facts read from a sink and builds the report.
 pub fn judge(target: &CheckedSink, facts: &SinkFacts, cluster: Option<&KnownCluster>) -> Report {
     let (none, no_rows) = (Fences::new(), Tallies::new());
     let fences = facts.fences.as_ref().unwrap_or(&none);
     let documented: BTreeSet<&str> = target.flows().collect();
     let mut findings: Vec<Finding> = fences.values().flat_map(Fence::check).collect();
     let mut lines = Lines { facts, fences, done: BTreeSet::new(), lines: Vec::new() };
-    // Of a table that is not looked at nobody can say who has not begun.
+    // Treat flows in unchecked tables as started, because there is no way to know that they have not.
     let mut begun: BTreeSet<&str> = target.elsewhere.iter().map(String::as_str).collect();
     for (table, tallies) in target.tables.iter().zip(&facts.tables) {
         if tallies.is_none() {
-            let what = "there is no such table";
-            findings.push(Finding::note("no_table", &table.name, what, "the next claim of a flow makes it"));
+            let what = "the table does not exist";
+            findings.push(Finding::note(
+                "no_table",
+                &table.name,
+                what,
+                "it is created the next time a flow claims this sink",
+            ));
         }
         let rows = rows(target, facts, fences, table, tallies.as_ref().unwrap_or(&no_rows));
         findings.extend(rows.judge());
@@ -91,7 +97,12 @@ pub fn judge(target: &CheckedSink, facts: &SinkFacts, cluster: Option<&KnownClus
         findings.extend(roster::beside_documents(&documented, &begun, fences));
     } else if fences.values().any(|fence| fence.position.is_some()) {
         let what = "rows were not compared with the fences' positions";
-        findings.push(Finding::note("not_compared", fence::TABLE, what, "only documents tell where they are: give -f"));
+        findings.push(Finding::note(
+            "not_compared",
+            fence::TABLE,
+            what,
+            "pass the flow documents with -f to identify the position column",
+        ));
     }
     findings.extend(cluster.iter().flat_map(|cluster| roster::beside_cluster(cluster, &documented, fences)));
     if let Some(moved) = &facts.moved {
@@ -101,7 +112,8 @@ pub fn judge(target: &CheckedSink, facts: &SinkFacts, cluster: Option<&KnownClus
     Report { flows: lines.lines, findings }
 }
 
-/// Without a snapshot, removes what was found by comparing rows with a fence from another moment, and adds a note.
+/// Adjusts the findings of a check that ran without a snapshot. Removes those that compare rows with a fence that
+/// changed meanwhile, and adds a note.
 fn allow_for_writes(moved: &BTreeSet<String>, findings: &mut Vec<Finding>) {
     findings.retain(|finding| {
         let is_about_the_end = matches!(finding.code, "past_the_fence" | "short_of_the_fence");
@@ -113,18 +125,18 @@ fn allow_for_writes(moved: &BTreeSet<String>, findings: &mut Vec<Finding>) {
         let flows = some_of(moved, "flow");
         (
             format!("the last row was not compared with the fence for flows that wrote during the check: {flows}"),
-            "suspend a flow to check its end, too",
+            "suspend a flow to check its last row too",
         )
     };
     findings.push(Finding::note(
         "no_snapshot",
         fence::TABLE,
-        format!("the server has no snapshot reads; {what}"),
+        format!("the server does not support snapshot reads; {what}"),
         remedy,
     ));
 }
 
-/// The flows whose records kept aside have to be read for [`judge`], with the table of each.
+/// Returns the flows whose rejected records must be read for [`judge`], each with its table.
 pub fn wants_aside<'t>(target: &'t CheckedSink, facts: &SinkFacts) -> Vec<(&'t CheckedTable, String)> {
     let (none, no_rows) = (Fences::new(), Tallies::new());
     let fences = facts.fences.as_ref().unwrap_or(&none);
@@ -144,7 +156,7 @@ fn rows<'a>(
     tallies: &'a Tallies,
 ) -> CheckedRows<'a> {
     let documented: BTreeSet<&str> = target.flows().collect();
-    // A flow that is given another table leaves its rows behind, and its origin rises with the next claim.
+    // A flow that switches to another table leaves its rows behind, and its origin increases with the next claim.
     let was_here = |flow: &str| facts.about.get(flow).is_some_and(|about| about.split(' ').next() == Some(&table.name));
     let may_have_written =
         |fence: &Fence| fence.origin > 0 || was_here(&fence.flow) || !documented.contains(fence.flow.as_str());
@@ -155,13 +167,13 @@ fn rows<'a>(
 struct Lines<'a> {
     facts: &'a SinkFacts,
     fences: &'a Fences,
-    /// Flows that have a line.
+    /// The flows that already have a line in the report.
     done: BTreeSet<String>,
     lines: Vec<Line>,
 }
 
 impl Lines<'_> {
-    /// Flows first, then the rows that are nobody's.
+    /// Adds the lines for one table: first the flows, then the rows that belong to no flow.
     fn of_table(&mut self, rows: &CheckedRows<'_>) {
         let table = &rows.table.name;
         let mut nobodys = Vec::new();
@@ -217,8 +229,8 @@ mod tests {
         *,
     };
 
-    /// Flow `a` writes into table `t1` and `b` into `t2`, each with its rows' numbers, the position in
-    /// its fence row, and its origin.
+    /// Checks a sink in which flow `a` writes to table `t1` and flow `b` to `t2`. Each tuple gives the flow's row
+    /// numbers, fence position and origin.
     fn judged(claims: &Claims, flows: [(&[i64], i64, i64); 2]) -> Vec<(&'static str, Option<String>, bool)> {
         let document = |id: &str, table: &str| {
             format!(

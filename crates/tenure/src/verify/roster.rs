@@ -1,4 +1,5 @@
-//! Who should have a fence row, by the documents and by the cluster, and who has one.
+//! Compares the flows that have a fence row with those that should have one, according to the flow documents and the
+//! cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,42 +8,47 @@ use super::{
     finding::{Finding, some_of},
 };
 
-/// What the cluster says of a flow.
+/// A flow's state as reported by the cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ClusterWord {
-    /// The owner's lineage and epoch; none if it never had one.
+    /// The lineage and epoch of the flow's holder, or `None` if it never had one.
     pub owner: Option<(i64, i64)>,
-    /// It runs: its holder has claimed the fence.
+    /// Whether the flow is running, which means that its holder has claimed the fence.
     pub running: bool,
 }
 
-/// The cluster's word, from before the sink was read and from after.
+/// The flow states that the cluster reported before and after the sink was read.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct KnownCluster {
-    /// Before: what ran then had claimed its fence by then.
+    /// The states before the read. Any flow that was running had already claimed its fence.
     pub before: BTreeMap<String, ClusterWord>,
-    /// After: who claimed until then had been given the flow by then.
+    /// The states after the read. Any holder that claimed a fence during the read had been assigned the flow by now.
     pub after: BTreeMap<String, ClusterWord>,
 }
 
-/// Fence rows beside documents: whose document is missing, and who has not begun. Flows that have
-/// rows have begun, whatever became of their fence row.
+/// Compares the fence rows with the flow documents. Reports fence rows without a document, and flows that have not
+/// started. A flow that has data rows counts as started, even if its fence row is missing.
 pub fn beside_documents(documented: &BTreeSet<&str>, begun: &BTreeSet<&str>, fences: &Fences) -> Vec<Finding> {
     let strange: Vec<&String> = fences.keys().filter(|flow| !documented.contains(flow.as_str())).collect();
     let idle: Vec<&&str> = documented.difference(begun).filter(|flow| !fences.contains_key(**flow)).collect();
     let mut found = Vec::new();
     if !strange.is_empty() {
-        let what = format!("{}: no document names {}", some_of(&strange, "flow"), them(strange.len()));
+        let what = format!("{}: no flow document was given for {}", some_of(&strange, "flow"), them(strange.len()));
         found.push(Finding::note(
             "unknown_flow",
             TABLE,
             what,
-            "removed flows leave their row behind, and that is right",
+            "removed flows leave their fence row behind, which is expected",
         ));
     }
     if !idle.is_empty() {
         let what = format!("{}: no fence row yet", some_of(&idle, "flow"));
-        found.push(Finding::note("not_claimed", TABLE, what, "no holder has begun here; `tenure flow why` tells why"));
+        found.push(Finding::note(
+            "not_claimed",
+            TABLE,
+            what,
+            "no holder has started writing to this sink; run `tenure flow why` for the reason",
+        ));
     }
     found
 }
@@ -51,27 +57,35 @@ fn them(number: usize) -> &'static str {
     if number == 1 { "it" } else { "them" }
 }
 
-/// Fence rows beside the cluster's word. `documented` flows are known to belong into this sink.
+/// Compares the fence rows with the flow states reported by the cluster. The `documented` flows are known to write to
+/// this sink.
 pub fn beside_cluster(cluster: &KnownCluster, documented: &BTreeSet<&str>, fences: &Fences) -> Vec<Finding> {
     let mut found = Vec::new();
     for (flow, fence) in fences {
         let stored = (fence.token.0, fence.token.1);
         let after = cluster.after.get(flow).and_then(|told| told.owner);
         if let Some(owner) = after.filter(|owner| stored > *owner) {
-            let what = format!("the fence holds {}, but the cluster's owner is {}.{}", fence.token, owner.0, owner.1);
-            let remedy = "another cluster uses this sink, or the cluster was set back without a new lineage";
+            let what = format!(
+                "the fence holds token {}, but the cluster's latest assignment is only {}.{}",
+                fence.token, owner.0, owner.1
+            );
+            let remedy = "another cluster uses this sink, or the cluster was rolled back without a new lineage";
             found.push(Finding::violation("fence_above_cluster", TABLE, what, remedy).of(flow));
         }
         let before = cluster.before.get(flow).filter(|told| told.running).and_then(|told| told.owner);
         if let Some(owner) = before.filter(|owner| stored < *owner) {
-            let what = format!("the fence holds {}, but the cluster runs it as {}.{}", fence.token, owner.0, owner.1);
+            let what = format!(
+                "the fence holds token {}, but the cluster is running the flow with the newer token {}.{}",
+                fence.token, owner.0, owner.1
+            );
             found.push(below("fence_below_cluster", documented.contains(flow.as_str()), what).of(flow));
         }
     }
     for flow in documented.iter().filter(|flow| !fences.contains_key(**flow)) {
         if cluster.before.get(*flow).is_some_and(|told| told.running) {
             found.push(
-                below("no_fence_row", true, "the cluster runs it, and there is no fence row".to_owned()).of(flow),
+                below("no_fence_row", true, "the flow is running in the cluster, but has no fence row".to_owned())
+                    .of(flow),
             );
         }
     }
@@ -82,15 +96,16 @@ pub fn beside_cluster(cluster: &KnownCluster, documented: &BTreeSet<&str>, fence
             "unknown_flow",
             TABLE,
             what,
-            "removed flows leave their row behind, and that is right",
+            "removed flows leave their fence row behind, which is expected",
         ));
     }
     found
 }
 
 fn below(code: &'static str, here: bool, what: String) -> Finding {
-    let remedy = "the sink was set back to an earlier state, or the cluster runs another document than this one";
-    let elsewhere = (!here).then_some("it may write into another sink now; give its document with -f");
+    let remedy =
+        "the sink was rolled back to an earlier state, or the cluster runs a different flow document than this one";
+    let elsewhere = (!here).then_some("the flow may write to another sink now; pass its document with -f");
     Finding::violation(code, TABLE, what, remedy).unless(elsewhere)
 }
 
@@ -117,7 +132,11 @@ mod tests {
         assert_eq!(codes(&found), [("unknown_flow", false), ("not_claimed", false)]);
         assert!(found[0].what.starts_with("z: ") && found[1].what.starts_with("b: "), "{found:?}");
         assert_eq!(beside_documents(&["a"].into(), &none, &fences(&[("a", 1)])), []);
-        assert_eq!(beside_documents(&["a"].into(), &["a"].into(), &Fences::new()), [], "said of its rows");
+        assert_eq!(
+            beside_documents(&["a"].into(), &["a"].into(), &Fences::new()),
+            [],
+            "the check of its rows reports this"
+        );
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The rows of one table, counted by flow: holes, repetitions, and what the fence says about them.
+//! Checks the rows of one table for each flow: holes in the sequence, duplicates, and agreement with the fence.
 
 mod rejected;
 mod end;
@@ -15,25 +15,27 @@ use super::{
 pub use rejected::{RejectedRecords, number_aside};
 pub use tally::{Run, Tallies, Tally};
 
-/// A table's rows beside the fence rows.
+/// A table's rows together with the fence rows to check them against.
 pub struct CheckedRows<'a> {
-    /// The table.
+    /// The table being checked.
     pub table: &'a CheckedTable,
-    /// Its rows.
+    /// The table's rows, tallied by flow.
     pub tallies: &'a Tallies,
     /// All fence rows of the sink, read at the same moment.
     pub fences: &'a Fences,
-    /// What was kept aside, by flow.
+    /// The rejected records, by flow.
     pub aside: &'a BTreeMap<String, RejectedRecords>,
-    /// What the fences' positions are about, by flow: see [`super::moment::SinkFacts::about`].
+    /// The subject of each flow's position: see [`super::moment::SinkFacts::about`].
     pub about: &'a BTreeMap<String, String>,
-    /// Other flows than the table's own have a fence row here and may have written into it, too.
+    /// Whether flows other than the table's documented ones have a fence row in this sink and may also have written to
+    /// the table.
     pub strangers: bool,
 }
 
 impl<'a> CheckedRows<'a> {
-    /// The flow whose rows a group is: by its id, else by a parameter that only it has. A table of
-    /// one flow needs no column that names it, if no other can be writing there.
+    /// Returns the flow that a group of rows belongs to. The group name is matched against flow IDs, and then against
+    /// parameter values that are unique to one flow. A table with a single flow needs no such column, provided that no
+    /// other flow can be writing to it.
     pub fn flow_of(&self, group: Option<&str>) -> Option<&'a str> {
         let CheckedRows { table, fences, .. } = self;
         match (&table.per, group) {
@@ -54,7 +56,7 @@ impl<'a> CheckedRows<'a> {
         }
     }
 
-    /// The flows whose records kept aside may explain what is missing.
+    /// Returns the flows whose rejected records may explain missing rows.
     pub fn wants_aside(&self) -> Vec<&'a str> {
         if self.table.sequence.is_none() {
             return Vec::new();
@@ -65,7 +67,7 @@ impl<'a> CheckedRows<'a> {
         missing.chain(gone).filter(|flow| self.aside.get(*flow).is_some_and(|aside| aside.count > 0)).collect()
     }
 
-    /// Everything that is to be said about the rows.
+    /// Runs all checks on the rows and returns the findings.
     pub fn judge(&self) -> Vec<Finding> {
         let mut findings: Vec<Finding> =
             self.tallies.iter().flat_map(|(group, tally)| self.judge_group(group.as_deref(), tally)).collect();
@@ -92,7 +94,7 @@ impl<'a> CheckedRows<'a> {
         findings.into_iter().map(|finding| finding.of(flow)).collect()
     }
 
-    /// Rows that belong to no flow.
+    /// Reports rows that belong to no known flow.
     fn nobodys(&self, group: Option<&str>, tally: &Tally) -> Option<Finding> {
         let per = self.table.per.as_deref()?;
         let place = format!("{}.{per}", self.table.name);
@@ -100,28 +102,30 @@ impl<'a> CheckedRows<'a> {
             Some(group) => Finding::note(
                 "rows_of_no_flow",
                 &place,
-                format!("{} of {group:?}, which is no flow here", count(tally.rows, "row")),
-                "a flow that was removed, or rows that Tenure did not write",
+                format!("{} for {group:?}, which is not a known flow in this sink", count(tally.rows, "row")),
+                "they belong to a removed flow, or were not written by Tenure",
             ),
             None => Finding::note(
                 "rows_of_no_flow",
                 &place,
-                format!("{} without a name", count(tally.rows, "row")),
+                format!("{} with no value in this column", count(tally.rows, "row")),
                 "they were not compared with a fence row",
             ),
         })
     }
 
-    /// One table, several flows, and nothing that tells their rows apart.
+    /// Reports a table that several flows share when no column distinguishes their rows.
     fn shared(&self) -> Option<Finding> {
         let CheckedTable { per, flows, name, .. } = self.table;
         let what = match flows.len() {
             _ if per.is_some() || self.tallies.is_empty() => return None,
             2.. => format!("{} flows share the table, so their rows were only counted together", flows.len()),
-            1 if self.strangers => "other flows may have written here, too, so rows were only counted".to_owned(),
+            1 if self.strangers => {
+                "other flows may also have written to this table, so its rows were only counted".to_owned()
+            }
             _ => return None,
         };
-        Some(Finding::note("shared_table", name, what, "name the column that tells them apart with --per COLUMN"))
+        Some(Finding::note("shared_table", name, what, "specify the column that identifies the flow with --per COLUMN"))
     }
 
     fn unfenced(&self, fence: Option<&Fence>, tally: &Tally) -> Option<Finding> {
@@ -129,14 +133,15 @@ impl<'a> CheckedRows<'a> {
             Finding::violation(
                 "no_fence_row",
                 super::fence::TABLE,
-                format!("there are {} of the flow and no fence row", count(tally.rows, "row")),
-                "the row was removed, or the rows came another way; the next holder starts without a position",
+                format!("the flow has {} but no fence row", count(tally.rows, "row")),
+                "the fence row was deleted, or something else wrote the rows; the next holder will start \
+                 without a position",
             )
         })
     }
 
-    /// Holes, repetitions, rows without a number. What they mean depends on what the flow's document
-    /// promises; where there is no document at all, the person's word is that the rows count up by one.
+    /// Reports holes, duplicates and rows without a sequence number. Their severity depends on the guarantees of the
+    /// flow's document. Without any document, the user's `--sequence` is taken to mean that the rows count up by one.
     fn numbers(
         &self,
         known: Option<&DocumentedFlow>,
@@ -145,26 +150,28 @@ impl<'a> CheckedRows<'a> {
         aside: &RejectedRecords,
     ) -> Vec<Finding> {
         let CheckedTable { name, sequence: Some(sequence), per, flows } = self.table else { return Vec::new() };
-        // Several flows' numbers in one heap say nothing.
+        // The mixed sequence numbers of several flows cannot be checked.
         let heap = flows.len() > 1 || self.strangers && !sequence.gapless;
         if per.is_none() && heap {
             return Vec::new();
         }
         let place = format!("{name}.{}", sequence.column);
         let unknown = (known.is_none() && !flows.is_empty())
-            .then_some("these may be rows of a flow that no document names for this table");
+            .then_some("these rows may belong to a flow whose document for this table was not given");
         let missed = known.filter(|known| !known.resumes).map(|_| {
-            "the document does not have the feed go on from a position, so what it sends while nobody reads may be gone"
+            "the flow document does not resume the feed from a position, so records sent while the flow was \
+             not reading may be lost"
         });
-        let repeated = known.filter(|known| !known.rises).map(
-            |_| "what the feed sends again is kept; if its positions rise, say `order: increasing` in the document",
-        );
+        let repeated = known.filter(|known| !known.rises).map(|_| {
+            "records that the feed sends again are stored again; if its positions increase, set `order: \
+             increasing` in the flow document"
+        });
         let mut found = Vec::new();
-        // Positions need not be numbers; but if some are, all should be.
+        // Positions need not be numbers, but if some are, all of them should be.
         if tally.unnumbered > 0 && (sequence.gapless || tally.span.is_some()) {
-            let what = format!("{} without a whole number", count(tally.unnumbered, "row"));
+            let what = format!("{} without an integer value", count(tally.unnumbered, "row"));
             found.push(
-                Finding::violation("unnumbered", &place, what, "is it the right column?").unless(
+                Finding::violation("unnumbered", &place, what, "check that this is the right column").unless(
                     (!sequence.gapless).then_some("they were not compared with the fence's position").or(unknown),
                 ),
             );
@@ -177,10 +184,12 @@ impl<'a> CheckedRows<'a> {
 
 fn repetitions(place: &str, fence: Option<&Fence>, tally: &Tally, excuse: Option<&str>) -> Option<Finding> {
     let first = tally.first_repeated?;
-    let what = format!("{} too many, the first at {first}", count(tally.repeated, "row"));
+    let what = format!("{}, the first at {first}", count(tally.repeated, "duplicate row"));
     let again = fence.is_some_and(|fence| fence.origin > 0);
-    let again = again.then_some("the flow began anew (docs/verify.md says when), which may store records again");
-    let remedy = "the feed sent a record twice or gave two records one number, a writer went past the fence, or somebody else writes here";
+    let again = again
+        .then_some("the flow started again from scratch (docs/verify.md explains when), which may store records again");
+    let remedy = "the feed sent a record twice or gave two records the same number, a writer bypassed the fence, or \
+        another application writes to this table";
     Some(Finding::violation("duplicate", place, what, remedy).unless(again.or(excuse)))
 }
 
@@ -192,22 +201,24 @@ fn holes(place: &str, tally: &Tally, aside: &RejectedRecords, excuse: Option<&st
     let mut found = Vec::new();
     if left.missing < tally.missing {
         let what = format!("{} missing here", is_are(tally.missing - left.missing, "number"));
-        found.push(Finding::note("kept_aside", place, what, "their records are in tenure_rejected"));
+        found.push(Finding::note("kept_aside", place, what, "their records were rejected and are in tenure_rejected"));
     }
     if left.missing > 0 {
         let first: Vec<String> = left.holes.iter().take(3).map(|hole| span(*hole.start(), *hole.end())).collect();
         let more = left.holes.len() - first.len() + left.more_holes;
         let what = format!("missing: {} ({})", first_of(first, more, "hole"), count(left.missing, "number"));
-        let remedy = "ask the feed: it never sent them, or the rows were deleted, or they were lost";
+        let remedy =
+            "check with the feed's provider: either the feed never sent them, or the rows were deleted or lost";
         let unread = aside.may_explain(&[&left]).then_some(
-            "as many records of the flow, whose number cannot be read, were kept aside, see tenure_rejected",
+            "the flow has enough rejected records with an unreadable number to account for these; see \
+             tenure_rejected",
         );
         found.push(Finding::violation("hole", place, what, remedy).unless(unread.or(excuse)));
     }
     found
 }
 
-/// `17..19`, or `17` alone.
+/// Formats a range as `17..19`, or as `17` if it contains a single number.
 pub fn span(first: i64, last: i64) -> String {
     if first == last { first.to_string() } else { format!("{first}..{last}") }
 }

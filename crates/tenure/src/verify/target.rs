@@ -1,5 +1,5 @@
-//! Which sinks are checked, and what is known of their tables and flows: from flow documents, or
-//! from an address.
+//! Determines which sinks to check and what is known about their tables and flows, either from flow documents or from a
+//! database address.
 
 use std::collections::BTreeMap;
 
@@ -13,74 +13,75 @@ use tenure_core::flow::{
 /// One sink to check.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CheckedSink {
-    /// Where it is.
+    /// The sink's database.
     pub database: Database,
-    /// Its tables that are looked at, as far as they are known.
+    /// The tables to check, as far as they are known.
     pub tables: Vec<CheckedTable>,
-    /// Flows that have a document, too, but write into a table that is not looked at.
+    /// Flows that have a document but write to a table that is not being checked.
     pub elsewhere: Vec<String>,
-    /// True if all of its flows that matter are known from documents.
+    /// Whether all relevant flows of the sink are known from documents.
     pub documented: bool,
 }
 
 /// A table that flows write into.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct CheckedTable {
-    /// `name`, or `schema.name`.
+    /// The table's name, as `name` or `schema.name`.
     pub name: String,
-    /// The column that numbers the rows, if one does.
+    /// The column that holds the rows' sequence numbers, if there is one.
     pub sequence: Option<Sequence>,
-    /// The column that tells flows apart.
+    /// The column that identifies which flow wrote a row.
     pub per: Option<String>,
-    /// The flows that write into it; empty if there is no document.
+    /// The flows that write to the table. Empty if no documents were given.
     pub flows: Vec<DocumentedFlow>,
 }
 
-/// A column that numbers rows.
+/// A column that holds sequence numbers.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Sequence {
-    /// Its name.
+    /// The column's name.
     pub column: String,
-    /// Where it is in a record.
+    /// The JSON pointer to the sequence number in a record.
     pub pointer: Option<String>,
-    /// Somebody says that it counts up by one.
+    /// Whether the user has declared that the numbers count up by one.
     pub gapless: bool,
 }
 
-/// A flow of which there is a document.
+/// A flow whose document is available.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct DocumentedFlow {
-    /// Its id.
+    /// The flow's ID.
     pub id: String,
-    /// The values of its parameters.
+    /// The values of the flow's parameters.
     pub params: Vec<String>,
-    /// The column that holds the position that the fence row keeps, if one does.
+    /// The column that holds the same position as the fence row, if there is one.
     pub position: Option<String>,
-    /// What the position speaks of: see [`about`].
+    /// The subject of the position (its table and field): see [`about`].
     pub about: String,
-    /// Its positions rise, so what the feed sends again is dropped.
+    /// Whether positions increase, so that records that the feed sends again are dropped.
     pub rises: bool,
-    /// The feed is told where to go on, so nothing is missing.
+    /// Whether the feed is resumed from the stored position, so that no records are missed.
     pub resumes: bool,
-    /// Its codec names a position.
+    /// Whether the flow's codec defines a position.
     pub has_position: bool,
-    /// Its position also moves without a row: for filtered records, and for the ids of events without data.
+    /// Whether the position can advance without a row, as it does for filtered records and for the IDs of events
+    /// without data.
     pub skips: bool,
 }
 
-/// What the person who checks says about rows.
+/// Facts about the rows that the user declares on the command line.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Claims {
     /// The column that counts up by one.
     pub sequence: Option<String>,
-    /// The column that tells flows apart.
+    /// The column that identifies which flow wrote a row.
     pub per: Option<String>,
-    /// Only this table.
+    /// Restricts the check to this table.
     pub table: Option<String>,
 }
 
 impl CheckedSink {
-    /// A sink of which only the address is known.
+    /// Creates a target for a sink that is known only by its address.
     pub fn bare(database: Database, claims: &Claims) -> CheckedSink {
         let sequence = |column: &String| Sequence { column: column.clone(), gapless: true, ..Sequence::default() };
         let table = |name: &String| CheckedTable {
@@ -97,7 +98,7 @@ impl CheckedSink {
         }
     }
 
-    /// The sinks of those documents, each once; sinks that keep nothing are left out.
+    /// Returns the distinct sinks of the given documents. Sinks that store nothing are omitted.
     pub fn of<'s>(specs: impl IntoIterator<Item = &'s Spec>, claims: &Claims) -> Vec<CheckedSink> {
         let mut sinks: BTreeMap<Database, BTreeMap<String, Vec<&Spec>>> = BTreeMap::new();
         for spec in specs {
@@ -105,7 +106,8 @@ impl CheckedSink {
             sinks.entry(database).or_default().entry(table.name.to_owned()).or_default().push(spec);
         }
         let target = |(database, mut tables): (Database, BTreeMap<String, Vec<&Spec>>)| {
-            // The fence table is the whole sink's: who is left out here must not count as a stranger.
+            // The fence table covers the whole sink, so remember the flows of excluded tables. Otherwise they would be
+            // reported as unknown.
             let others = tables.extract_if(.., |name, _| claims.table.as_ref().is_some_and(|only| only != name));
             let elsewhere = others.flat_map(|(_, specs)| specs).map(|spec| spec.id.to_string()).collect();
             let tables = tables.iter().map(|(name, specs)| CheckedTable::of(name, specs, claims)).collect();
@@ -114,7 +116,7 @@ impl CheckedSink {
         sinks.into_iter().map(target).filter(|target| !target.tables.is_empty()).collect()
     }
 
-    /// The flows of which there is a document.
+    /// Returns the IDs of all flows that have a document.
     pub fn flows(&self) -> impl Iterator<Item = &str> {
         let here = self.tables.iter().flat_map(|table| &table.flows).map(|flow| &flow.id);
         here.chain(&self.elsewhere).map(String::as_str)
@@ -122,7 +124,7 @@ impl CheckedSink {
 }
 
 impl CheckedTable {
-    /// What is known of a flow that writes into it.
+    /// Looks up a documented flow that writes to this table.
     pub fn known(&self, flow: &str) -> Option<&DocumentedFlow> {
         self.flows.iter().find(|known| known.id == flow)
     }
@@ -138,7 +140,7 @@ impl DocumentedFlow {
     fn of(spec: &Spec) -> DocumentedFlow {
         DocumentedFlow {
             id: spec.id.to_string(),
-            // What is secret stands in no table's rows.
+            // Secret parameters never appear in a table's rows.
             params: spec.params.values().filter_map(Text::plain).map(str::to_owned).collect(),
             position: position_column(spec).map(str::to_owned),
             about: about(spec).into(),
@@ -150,7 +152,8 @@ impl DocumentedFlow {
     }
 }
 
-/// The column that a person names, or the one that all documents fill with the position.
+/// Returns the sequence column: the one that the user specified, or else the one in which all documents store the
+/// position.
 fn sequence(specs: &[&Spec], claims: &Claims) -> Option<Sequence> {
     let derived = || {
         let mut columns = specs.iter().map(|spec| position_column(spec));
@@ -172,11 +175,11 @@ fn pointer_of<'s>(spec: &'s Spec, column: &str) -> Option<&'s str> {
     spec.sink.table()?.columns.get(column).and_then(Column::pointer)
 }
 
-/// The column that holds the position. Where numbering begins anew, none does.
+/// Returns the column that holds the position. There is none if the numbering restarts with each feed session.
 fn position_column(spec: &Spec) -> Option<&str> {
     let at = spec.codec.position().filter(|position| position.session().is_none())?.pointer();
     if matches!(&spec.sink, Sink::MongoDb(sink) if sink.fields.is_empty()) {
-        // The record is the document, so each of its members is a field.
+        // The record is stored as the document, so each of its top-level members is a field.
         return at.strip_prefix('/').filter(|name| !name.is_empty() && !name.contains(['/', '~', '.', '$']));
     }
     spec.sink.table()?.columns.iter().find(|(_, column)| column.pointer() == Some(at)).map(|(name, _)| name.as_str())

@@ -1,5 +1,5 @@
-//! The audit trail: every change of a fence row, in the order in which it was committed. A row's
-//! changes wait for each other in the database, so per flow the order of their numbers is that order.
+//! Checks the audit trail, which records every change to a fence row. The database serialises changes to a row, so
+//! within one flow the entry IDs are in commit order.
 
 use std::collections::BTreeMap;
 
@@ -11,46 +11,47 @@ use super::{
     watch::{impossible, short, went_back},
 };
 
-/// The table of the trail.
+/// The name of the audit trail's table.
 pub const AUDIT: &str = "tenure_fence_audit";
 
-/// One line of the trail.
+/// One entry of the audit trail.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TrailEntry {
-    /// Its number.
+    /// The entry's ID.
     pub id: i64,
-    /// The row as it was; none where it was made, or was there when the trail began.
+    /// The fence row before the change. `None` if the change created the row, or if this is a baseline entry.
     pub old: Option<Fence>,
-    /// The row as it became; none where it was removed.
+    /// The fence row after the change, or `None` if it was deleted.
     pub new: Option<Fence>,
-    /// True if the row was there when the trail began.
+    /// Whether the entry records a row that already existed when the trail was started.
     pub baseline: bool,
 }
 
-/// What the trail tells, and how far.
+/// Counts of what the audit trail covers.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct TrailSummary {
-    /// Changes that were looked at.
+    /// The number of changes checked.
     pub changes: usize,
-    /// Claims among them.
+    /// The number of changes that were claims.
     pub claims: usize,
-    /// Batches among them.
+    /// The number of changes that were batches.
     pub batches: usize,
-    /// Flows that they belong to.
+    /// The number of flows in the trail.
     pub flows: usize,
 }
 
-/// Reads a trail, entry by entry in the order of their numbers.
+/// Checks an audit trail one entry at a time, in order of ID.
 #[derive(Debug, Default)]
 pub struct Trail {
     told: TrailSummary,
-    /// Each flow's row after the last change; none once it was removed.
+    /// For each flow, the ID of its latest entry and its fence row after that entry. The row is `None` if it was
+    /// deleted.
     last: BTreeMap<String, (i64, Option<Fence>)>,
     findings: Vec<Finding>,
 }
 
 impl Trail {
-    /// Looks at the next entry.
+    /// Checks the next entry.
     pub fn add(&mut self, entry: TrailEntry) {
         let TrailEntry { id, old, new, baseline } = entry;
         let Some(flow) = old.as_ref().or(new.as_ref()).map(|fence| fence.flow.clone()) else { return };
@@ -65,7 +66,7 @@ impl Trail {
         self.last.insert(flow, (id, new));
     }
 
-    /// The end of the trail: the rows as they are now must be where it ends.
+    /// Finishes the check. The current fence rows must match the last entries of the trail.
     pub fn end(mut self, now: &Fences) -> (TrailSummary, Vec<Finding>) {
         self.told.flows = self.last.len();
         for (flow, (id, last)) in &self.last {
@@ -80,7 +81,7 @@ impl Trail {
         (self.told, self.findings)
     }
 
-    /// A change must start where the one before has ended.
+    /// Reports a gap in the trail. Each change must start from the row that the previous change left.
     fn broken(&self, flow: &str, old: Option<&Fence>) -> Option<Finding> {
         let last = self.last.get(flow).and_then(|(_, last)| last.as_ref());
         (last != old).then(|| unseen("", last, old))
@@ -94,15 +95,15 @@ impl Trail {
                 made(new).into_iter().collect()
             }
             (Some(_), None) | (None, None) => {
-                let remedy =
-                    "Tenure removes none; the next holder starts without a position and stores everything again";
-                vec![Finding::violation("fence_lost", "", "the row was removed", remedy)]
+                let remedy = "Tenure never deletes fence rows; the next holder will start without a position and \
+                    store everything again";
+                vec![Finding::violation("fence_lost", "", "the fence row was deleted", remedy)]
             }
         }
     }
 
-    /// A batch is the holder's own and moves the number by one; everything else is a claim, which
-    /// moves the token and no number.
+    /// Checks an update to a fence row. A batch is written by the current holder and increases the batch number by one.
+    /// Any other update is a claim, which changes the token but not the batch number.
     fn update(&mut self, old: &Fence, new: &Fence) -> Vec<Finding> {
         let mut found = went_back(old, new);
         found.extend(impossible(old, new));
@@ -117,7 +118,7 @@ impl Trail {
 }
 
 fn batch(old: &Fence, new: &Fence) -> Vec<Finding> {
-    let by_hand = "somebody wrote the fence row by hand";
+    let by_hand = "the fence row was edited manually";
     let mut found = Vec::new();
     if new.seq != old.seq + 1 {
         let what = format!("the batch number jumped from {} to {}", old.seq, new.seq);
@@ -125,7 +126,7 @@ fn batch(old: &Fence, new: &Fence) -> Vec<Finding> {
     }
     if new.token != old.token {
         let what = format!(
-            "batch {} came with token {} of {} while the fence held {}",
+            "batch {} was written with token {} by holder {} while the fence held {}",
             new.seq,
             new.token,
             short(&new.holder),
@@ -142,22 +143,27 @@ fn batch(old: &Fence, new: &Fence) -> Vec<Finding> {
 
 fn made(new: &Fence) -> Option<Finding> {
     (new.seq != 0).then(|| {
-        let what = format!("the row was made with batch {} already in it", new.seq);
-        Finding::violation("seq_jumped", "", what, "a claim makes it with 0; somebody wrote it by hand")
+        let what = format!("the fence row was created with batch number {}", new.seq);
+        Finding::violation(
+            "seq_jumped",
+            "",
+            what,
+            "a claim creates the row with batch number 0, so it was written manually",
+        )
     })
 }
 
-/// Somebody went around the trail.
+/// Returns the finding for a change that is missing from the audit trail.
 fn unseen(place: &str, from: Option<&Fence>, to: Option<&Fence>) -> Finding {
     let told = |fence: Option<&Fence>| match fence {
         Some(fence) => format!("token {} batch {}", fence.token, fence.seq),
         None => "no row".to_owned(),
     };
     let what = match (told(from), told(to)) {
-        (from, to) if from == to => format!("the row ({to}) was changed without leaving a trace"),
-        (from, to) => format!("from {from} to {to} without a trace"),
+        (from, to) if from == to => format!("the fence row ({to}) was changed without an audit entry"),
+        (from, to) => format!("the fence changed from {from} to {to} without an audit entry"),
     };
-    let remedy = "the audit was switched off meanwhile, the table was emptied, or the sink was set back";
+    let remedy = "auditing was disabled for a while, the table was emptied, or the sink was rolled back";
     Finding::violation("trail_broken", place, what, remedy)
 }
 

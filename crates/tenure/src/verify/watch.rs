@@ -1,6 +1,5 @@
-//! Two looks at the fence rows, one after the other. Between them anything may have happened that
-//! Tenure does; what cannot have happened is named. What came and went between two looks is not
-//! seen: the audit trail sees it.
+//! Compares two consecutive polls of the fence rows, and reports differences that no sequence of claims and batches
+//! could produce. A change that is undone between two polls goes unnoticed; only the audit trail detects it.
 
 use std::ops::AddAssign;
 
@@ -11,16 +10,16 @@ use super::{
     finding::Finding,
 };
 
-/// What happened between two looks.
+/// The activity between two polls.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct Progress {
     /// Batches that became durable.
     pub batches: i64,
-    /// Flows whose token rose.
+    /// Flows whose fencing token increased.
     pub claims: usize,
-    /// Flows that moved at all.
+    /// Flows whose fence row changed in any way.
     pub moved: usize,
-    /// Fence rows that are new.
+    /// Fence rows that were created.
     pub new: usize,
 }
 
@@ -33,15 +32,15 @@ impl AddAssign for Progress {
     }
 }
 
-/// Compares two looks.
+/// Compares the fence rows from two polls.
 pub fn compare(before: &Fences, after: &Fences) -> (Progress, Vec<Finding>) {
     let mut progress =
         Progress { new: after.keys().filter(|f| !before.contains_key(*f)).count(), ..Progress::default() };
     let mut found = Vec::new();
     for (flow, old) in before {
         let Some(new) = after.get(flow) else {
-            let remedy = "the next holder starts without a position and stores everything again; restore the row";
-            found.push(Finding::violation("fence_lost", TABLE, "the row is gone", remedy).of(flow));
+            let remedy = "the next holder will start without a position and store everything again; restore the row";
+            found.push(Finding::violation("fence_lost", TABLE, "the fence row was deleted", remedy).of(flow));
             continue;
         };
         progress.batches += (new.seq - old.seq).max(0);
@@ -52,35 +51,36 @@ pub fn compare(before: &Fences, after: &Fences) -> (Progress, Vec<Finding>) {
     (progress, found)
 }
 
-/// What only rises, and fell.
+/// Reports values that decreased although they may only increase.
 pub(super) fn went_back(old: &Fence, new: &Fence) -> Vec<Finding> {
-    let remedy = "the sink was set back to an earlier state, or somebody wrote the fence row by hand";
+    let remedy = "the sink was rolled back to an earlier state, or the fence row was edited manually";
     let fell = |code, what: String| Finding::violation(code, TABLE, what, remedy);
     let mut found = Vec::new();
     if new.token < old.token {
-        found.push(fell("token_fell", format!("the token fell from {} to {}", old.token, new.token)));
+        found.push(fell("token_fell", format!("the fencing token decreased from {} to {}", old.token, new.token)));
     }
     if new.seq < old.seq {
-        found.push(fell("seq_fell", format!("the batch number fell from {} to {}", old.seq, new.seq)));
+        found.push(fell("seq_fell", format!("the batch number decreased from {} to {}", old.seq, new.seq)));
     }
     if new.origin < old.origin {
-        found.push(fell("origin_fell", format!("the origin fell from {} to {}", old.origin, new.origin)));
+        found.push(fell("origin_fell", format!("the origin decreased from {} to {}", old.origin, new.origin)));
     }
     found
 }
 
-/// What nobody's claims and batches lead to, however many there were.
+/// Reports changes that no sequence of claims and batches can produce.
 pub(super) fn impossible(old: &Fence, new: &Fence) -> Vec<Finding> {
     let mut found = Vec::new();
     if new.token == old.token && new.holder != old.holder {
         let what = format!("token {} passed from holder {} to {}", new.token, short(&old.holder), short(&new.holder));
-        let remedy = "two processes have one token; did two clusters, or a copy of a node's data directory, run it?";
+        let remedy = "two processes used the same fencing token; check whether two clusters, or a copy of a node's data \
+            directory, ran the flow";
         found.push(Finding::violation("two_holders", TABLE, what, remedy));
     }
-    // Each batch moves the number, so without one nothing of it can be different.
+    // Every batch increases the batch number, so the nonce cannot change while the number stays the same.
     if new.seq == old.seq && new.nonce != old.nonce {
-        let what = format!("batch {} was replaced by another of the same number", new.seq);
-        found.push(Finding::violation("batch_replaced", TABLE, what, "somebody wrote the fence row by hand"));
+        let what = format!("batch {} was replaced by another with the same number", new.seq);
+        found.push(Finding::violation("batch_replaced", TABLE, what, "the fence row was edited manually"));
     }
     let started_over = new.origin > old.origin;
     let forgotten = new.position.is_none() && old.position.is_some();
@@ -88,13 +88,14 @@ pub(super) fn impossible(old: &Fence, new: &Fence) -> Vec<Finding> {
     if (forgotten || moved) && !started_over {
         let told = |fence: &Fence| fence.position.clone().unwrap_or_else(|| "none".to_owned());
         let what = format!("the position went from {} to {} without a batch", told(old), told(new));
-        let remedy = "only a batch, or a start from the beginning, moves it; somebody wrote the fence row by hand";
+        let remedy =
+            "only a batch or a restart from the start changes the position, so the fence row was edited manually";
         found.push(Finding::violation("position_moved", TABLE, what, remedy));
     }
     found
 }
 
-/// Enough of a holder to tell it from others.
+/// Shortens a holder ID to a prefix that is long enough to distinguish it.
 pub(super) fn short(holder: &str) -> &str {
     holder.get(..8).unwrap_or(holder)
 }

@@ -1,4 +1,4 @@
-//! The thin shell: asks a sink for facts, and changes nothing but what the audit trail needs.
+//! The I/O layer of `tenure verify`. It reads facts from a sink, and writes only to install or remove the audit trail.
 
 #[cfg(feature = "mongodb")]
 mod mongodb;
@@ -21,14 +21,14 @@ use super::{
 
 pub use trail::{install, remove};
 
-/// Why a sink could not be asked. Nothing was found out, and nothing was changed.
+/// The reason why a sink could not be queried. Nothing was checked, and nothing was changed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Trouble {
-    /// There is no such file, table, column, or secret.
+    /// A file, table, column or secret does not exist.
     Missing(String),
-    /// It does not answer.
+    /// The sink cannot be reached.
     Unreachable(String),
-    /// It refuses, or did not answer in time.
+    /// The sink rejected the query, or the query timed out.
     Refused(String),
 }
 
@@ -50,22 +50,22 @@ impl From<Reason> for Trouble {
     }
 }
 
-/// A sink, open for questions.
+/// A sink that has been opened for queries.
 pub enum OpenSink {
-    /// A database file.
+    /// A SQLite database file.
     Sqlite(sqlite::File),
-    /// A connection to a server.
+    /// A connection to a PostgreSQL server.
     Postgres(Box<postgres::OpenServer>),
-    /// A client of a replica set.
+    /// A client of a MongoDB replica set.
     #[cfg(feature = "mongodb")]
     MongoDb(mongodb::OpenMongoDb),
 }
 
 impl OpenSink {
-    /// Opens it for reading only. No statement may take longer than `limit`.
+    /// Opens a sink read-only. `limit` is the timeout for each statement.
     ///
     /// # Errors
-    /// It is not there, or does not answer.
+    /// The sink does not exist or cannot be reached.
     pub async fn open(database: &Database, limit: Duration) -> Result<OpenSink, Trouble> {
         Ok(match database {
             Database::Sqlite(path) => OpenSink::Sqlite(sqlite::File::open(path, limit)?),
@@ -77,7 +77,7 @@ impl OpenSink {
         })
     }
 
-    /// What it is called, without a secret.
+    /// Returns the sink's display name, which contains no secrets.
     pub fn name(&self) -> String {
         match self {
             OpenSink::Sqlite(file) => file.name(),
@@ -87,10 +87,10 @@ impl OpenSink {
         }
     }
 
-    /// Everything about the target at one moment: one snapshot.
+    /// Reads all facts about the target from a single snapshot.
     ///
     /// # Errors
-    /// It does not answer, or lacks a column that was named.
+    /// The sink does not respond, or lacks a column that was specified.
     pub async fn moment(&self, target: &CheckedSink) -> Result<SinkFacts, Trouble> {
         match self {
             OpenSink::Sqlite(file) => file.moment(target),
@@ -100,11 +100,11 @@ impl OpenSink {
         }
     }
 
-    /// Checks that the tables are there that only the person knows of. A document's table comes with
-    /// the first claim; a name that somebody typed must be right.
+    /// Checks that tables named only on the command line exist. A table named in a flow document may be missing,
+    /// because the first claim creates it.
     ///
     /// # Errors
-    /// One is not there, or the sink does not answer.
+    /// A table does not exist, or the sink does not respond.
     pub async fn check_tables(&self, target: &CheckedSink) -> Result<(), Trouble> {
         for CheckedTable { name, .. } in target.tables.iter().filter(|_| !target.documented) {
             let there = match self {
@@ -114,16 +114,16 @@ impl OpenSink {
                 OpenSink::MongoDb(database) => database.has(name).await,
             }?;
             if !there {
-                return Err(Trouble::Missing(format!("{} has no table {name}; look at `--table`", self.name())));
+                return Err(Trouble::Missing(format!("{} has no table {name}; check `--table`", self.name())));
             }
         }
         Ok(())
     }
 
-    /// The fence rows alone; none if there is no such table.
+    /// Reads only the fence rows. Returns `None` if the fence table does not exist.
     ///
     /// # Errors
-    /// It does not answer.
+    /// The sink does not respond.
     pub async fn fences(&self) -> Result<Option<Fences>, Trouble> {
         match self {
             OpenSink::Sqlite(file) => file.fences(),
@@ -133,11 +133,11 @@ impl OpenSink {
         }
     }
 
-    /// Reads the audit trail and judges it, in one snapshot with the fence rows. In PostgreSQL, the
-    /// target's rows are held against it, too.
+    /// Reads and checks the audit trail, in the same snapshot as the fence rows. In PostgreSQL, the target's rows are
+    /// also compared with the trail.
     ///
     /// # Errors
-    /// There is no trail, or the sink does not answer.
+    /// The sink has no audit trail, or does not respond.
     pub async fn audit(&self, target: &CheckedSink) -> Result<(TrailSummary, Vec<Finding>), Trouble> {
         match self {
             OpenSink::Sqlite(file) => file.audit(),
@@ -148,10 +148,10 @@ impl OpenSink {
     }
 }
 
-/// Runs a script of [`install`] or [`remove`].
+/// Runs a script returned by [`install`] or [`remove`].
 ///
 /// # Errors
-/// The sink does not answer, or refuses; then nothing was changed.
+/// The sink does not respond or rejects the script. Nothing was changed in that case.
 pub async fn run(database: &Database, script: &str) -> Result<(), Trouble> {
     match database {
         Database::Sqlite(path) => sqlite::run(path, script),
@@ -161,12 +161,15 @@ pub async fn run(database: &Database, script: &str) -> Result<(), Trouble> {
 }
 
 fn no_triggers() -> Trouble {
-    Trouble::Refused("an audit trail needs triggers, and MongoDB has none; `--watch` follows its fences".to_owned())
+    Trouble::Refused(
+        "an audit trail requires triggers, which MongoDB does not have; use `--watch` to monitor its fences instead"
+            .to_owned(),
+    )
 }
 
 fn no_trail(name: &str) -> Trouble {
     Trouble::Missing(format!(
-        "{name} has no {}; begin one with `tenure verify --install-audit --apply`",
+        "{name} has no {} table; start an audit trail with `tenure verify --install-audit --apply`",
         super::trail::AUDIT
     ))
 }

@@ -1,8 +1,8 @@
-//! MongoDB: all facts come from one snapshot session, which locks nothing.
+//! Reads facts from MongoDB. They all come from one snapshot session, which takes no locks.
 //!
-//! Amazon DocumentDB has no snapshot sessions: each query sees its own moment. There the fences are read before and
-//! after the rows. A fence that is the same both times shows that its flow committed nothing in between. The queries
-//! use only operators that DocumentDB 5.0 has.
+//! Amazon DocumentDB has no snapshot sessions, so each query sees a different point in time. There, the fences are read
+//! both before and after the rows. An unchanged fence shows that its flow committed nothing in between. The queries
+//! only use operators that DocumentDB 5.0 supports.
 
 use std::time::Duration;
 
@@ -25,10 +25,11 @@ use super::{
     Trouble, questions,
 };
 
-/// Errors of a server that does have snapshot reads: `SnapshotTooOld` and `SnapshotUnavailable`.
+/// Error codes from a server that supports snapshot reads but could not serve this one: `SnapshotTooOld` and
+/// `SnapshotUnavailable`.
 const SNAPSHOT_FAILED: [i32; 2] = [239, 246];
 
-/// A database, and how long a question to it may take.
+/// A MongoDB client together with the timeout for its queries.
 pub struct OpenMongoDb {
     client: MongoDbClient,
     limit: Duration,
@@ -38,7 +39,7 @@ pub struct OpenMongoDb {
 struct SessionReader<'d> {
     of: &'d OpenMongoDb,
     session: ClientSession,
-    /// True if all reads see the same moment.
+    /// Whether all reads see the same snapshot.
     is_snapshot: bool,
 }
 
@@ -74,7 +75,7 @@ impl OpenMongoDb {
             facts.moved = Some(moved.map(|(flow, _)| flow.clone()).collect());
         }
         facts.tables = tables;
-        // These come last, so that they include every record that the rows and the fences have passed over.
+        // Read the rejected records last, so that they include every record that the rows and fences have skipped.
         reader.rejected(target, &mut facts).await?;
         Ok(facts)
     }
@@ -89,8 +90,9 @@ impl OpenMongoDb {
         Ok(SessionReader { of: self, session, is_snapshot })
     }
 
-    /// Tries a snapshot read. A server without them rejects it, or returns no time for the snapshot. If the read is
-    /// rejected for another reason, such as a missing privilege, the next read reports that.
+    /// Tests whether the server supports snapshot reads. A server that does not either rejects the read or returns no
+    /// snapshot time. If the read is rejected for another reason, such as a missing privilege, the next read reports
+    /// that.
     async fn takes_snapshot(&self, session: &mut ClientSession) -> Result<bool, Error> {
         let fences = self.client.database.collection::<Document>(TABLE);
         match fences.find_one(doc! {}).read_concern(ReadConcern::snapshot()).session(&mut *session).await {
@@ -107,9 +109,9 @@ impl OpenMongoDb {
         }
     }
 
-    /// A server that hangs keeps to no limit of its own.
+    /// Runs a request with a client-side timeout, because a hung server does not enforce its own.
     async fn answer<T>(&self, asked: impl IntoFuture<Output = Result<T, Error>>) -> Result<T, Trouble> {
-        let late = || Trouble::Refused(format!("{}: no answer in time; give it longer with --timeout", self.client));
+        let late = || Trouble::Refused(format!("{}: the query timed out; increase --timeout", self.client));
         tokio::time::timeout(self.limit, asked).await.map_err(|_| late())?.map_err(|error| match &*error.kind {
             ErrorKind::Command(refused) if refused.code_name == "MaxTimeMSExpired" => late(),
             _ => self.client.blame(&error).into(),
@@ -134,7 +136,7 @@ impl SessionReader<'_> {
         Ok(())
     }
 
-    /// The fences, and what is beside them.
+    /// Reads the fence rows, with each one's idle time and the subject of its position.
     async fn beside_fences(&mut self) -> Result<SinkFacts, Trouble> {
         let (mut facts, mut fences) = (SinkFacts::default(), Fences::new());
         let server = self.of.answer(self.of.client.database.run_command(doc! { "isMaster": 1 })).await?;
@@ -167,7 +169,7 @@ impl SessionReader<'_> {
             let Some(sequence) = &table.sequence else { continue };
             let of_flow = doc! { "$match": { "flow": &flow } };
             let records = facts.aside.entry(flow).or_default();
-            // Counted again, because without a snapshot there may be more by now.
+            // Count again, because without a snapshot there may be more records by now.
             (records.count, records.cut) = (0, 0);
             let read = |it: Document| {
                 let raw =
@@ -182,7 +184,8 @@ impl SessionReader<'_> {
         Ok(())
     }
 
-    /// The server counts and sorts the numbers; those that follow each other are joined here.
+    /// Tallies a collection's documents. The server counts and sorts the sequence numbers, and consecutive ones are
+    /// merged here.
     async fn tallies(&mut self, table: &CheckedTable) -> Result<Option<Tallies>, Trouble> {
         if !self.of.has(&table.name).await? {
             return Ok(None);
@@ -209,7 +212,7 @@ impl SessionReader<'_> {
             tally.add(&run, gapless && !follows);
         };
         self.each(&table.name, stages, count).await?;
-        // A collection has no columns that could be missing: a name is wrong if no document has it.
+        // A collection has no schema, so a field name counts as wrong if no document has that field.
         let no_group = table.per.as_ref().filter(|_| tallies.keys().all(Option::is_none));
         let no_number = sequence.filter(|_| gapless && tallies.values().all(|tally| tally.span.is_none()));
         match no_group.or(no_number.map(|it| &it.column)).filter(|_| !tallies.is_empty()) {
@@ -230,7 +233,7 @@ fn number(document: &Document, name: &str) -> Option<i64> {
     document.get_i64(name).or_else(|_| document.get_i32(name).map(i64::from)).ok()
 }
 
-/// What is no number is one that no fence has, and is found as such.
+/// Reads an integer field. A missing or non-integer value becomes -1, which is later reported as a malformed fence.
 fn whole(document: &Document, name: &str) -> i64 {
     number(document, name).unwrap_or(-1)
 }

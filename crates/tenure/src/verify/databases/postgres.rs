@@ -1,5 +1,6 @@
-//! PostgreSQL: transactions that can only read. All facts come from one repeatable-read snapshot, which locks no
-//! row. No setting and no statement outlives its transaction, because a pooler gives the connection to others.
+//! Reads facts from PostgreSQL in read-only transactions. They all come from one repeatable-read snapshot, which locks
+//! no rows. No setting or prepared statement outlives its transaction, because a pooler may give the connection to
+//! other clients.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -27,10 +28,10 @@ use super::{
 const NAME: &str = "tenure-verify";
 const AGE: &str = "extract(epoch FROM clock_timestamp() - at)::bigint";
 
-/// A server, and the connection to it.
+/// A connection to a PostgreSQL server.
 pub struct OpenServer {
     visit: Inspection,
-    /// How a transaction begins.
+    /// The SQL that begins a read-only snapshot transaction.
     snapshot: String,
 }
 
@@ -48,7 +49,7 @@ impl OpenServer {
         format!("postgres {}", self.visit.place())
     }
 
-    /// Asks within a snapshot of its own.
+    /// Runs the queries in a snapshot transaction of their own.
     async fn within<T>(&self, asked: impl Future<Output = Result<T, Trouble>>) -> Result<T, Trouble> {
         self.batch(&self.snapshot).await?;
         let told = asked.await;
@@ -81,7 +82,7 @@ impl OpenServer {
         Ok(facts)
     }
 
-    /// The fence rows, and what is beside them.
+    /// Reads the fence rows, with each one's idle time and the subject of its position.
     async fn beside_fences(&self) -> Result<SinkFacts, Trouble> {
         if self.columns(TABLE).await?.is_empty() {
             return Ok(SinkFacts::default());
@@ -100,12 +101,12 @@ impl OpenServer {
         if self.columns("tenure_rejected").await?.is_empty() {
             return Ok(BTreeMap::new());
         }
-        let mut aside = BTreeMap::new();
+        let mut counts = BTreeMap::new();
         for row in self.query(questions::ASIDE, &[]).await? {
             let counted = RejectedRecords { count: self.cell(&row, 1)?, cut: self.cell(&row, 2)?, numbers: Vec::new() };
-            aside.insert(self.cell(&row, 0)?, counted);
+            counts.insert(self.cell(&row, 0)?, counted);
         }
-        Ok(aside)
+        Ok(counts)
     }
 
     async fn numbers_aside(&self, table: &CheckedTable, flow: &str) -> Result<Vec<i64>, Trouble> {
@@ -169,18 +170,19 @@ impl OpenServer {
         }
         let (told, mut findings) = trail.end(&self.beside_fences().await?.fences.unwrap_or_default());
         let broken = findings.iter().any(|finding| finding.code == "trail_broken");
-        let excuse = broken.then_some("the trail is broken, so they may have come with a fence that it did not see");
+        let excuse = broken
+            .then_some("the audit trail is incomplete, so these rows may belong to a fence update that it missed");
         for table in &target.tables {
             findings.extend(self.strays(table).await?.map(|finding| finding.unless(excuse)));
         }
         Ok((told, findings))
     }
 
-    /// Rows of a transaction that moved no fence. The trail's lines and the rows of one transaction
-    /// carry its number, and the line `began` carries the number above which this holds.
+    /// Finds rows written by a transaction that updated no fence. Audit entries and data rows from the same transaction
+    /// have the same `xmin`. Only transactions newer than the trail's `began` entry are checked.
     async fn strays(&self, table: &CheckedTable) -> Result<Option<Finding>, Trouble> {
         let from = quoted_table(&table.name);
-        // Only rows that are stored carry the number of a transaction.
+        // Only ordinary and partitioned tables have an `xmin`, so skip views and the like.
         let kind = "SELECT FROM pg_class WHERE oid = to_regclass($1::text) AND relkind IN ('r', 'p')";
         if self.query(kind, &[&from]).await?.is_empty() {
             return Ok(None);
@@ -196,13 +198,13 @@ impl OpenServer {
         Ok((count > 0).then(|| {
             let places = places.unwrap_or_default().join(" ");
             let rows = if count == 1 { "1 row".to_owned() } else { format!("{count} rows") };
-            let what = format!("{rows} came without a fence (ctid {places})");
-            let remedy = "a writer went past the fence, or somebody else inserts or updates rows here";
+            let what = format!("{rows} written without a fence update (ctid {places})");
+            let remedy = "a writer bypassed the fence, or another application inserts or updates rows in this table";
             Finding::violation("stray_row", &table.name, what, remedy)
         }))
     }
 
-    /// Columns of a table and the types of their values; no column means no table.
+    /// Returns a table's column names and type OIDs. The result is empty if the table does not exist.
     async fn columns(&self, table: &str) -> Result<BTreeMap<String, u32>, Trouble> {
         let sql = "SELECT attname::text, atttypid FROM pg_attribute
             WHERE attrelid = to_regclass($1::text) AND attnum > 0 AND NOT attisdropped";
@@ -257,12 +259,12 @@ impl OpenServer {
 fn blame(visit: &Inspection, error: &tokio_postgres::Error) -> Trouble {
     let reason = visit.blame(error);
     match error.code().map(|code| code.code()) {
-        Some("57014") => Trouble::Refused(format!("{}; give it longer with --timeout", reason.detail)),
+        Some("57014") => Trouble::Refused(format!("{}; increase --timeout", reason.detail)),
         _ => reason.into(),
     }
 }
 
-/// Runs a script that writes.
+/// Runs a script that modifies the database.
 pub(super) async fn run(url: &Secret, script: &str) -> Result<(), Trouble> {
     let visit = Inspection::open(url, NAME).await?;
     visit.client.batch_execute(script).await.map_err(|error| blame(&visit, &error))
@@ -272,7 +274,8 @@ fn quoted_table(name: &str) -> String {
     name.split('.').map(quoted).collect::<Vec<_>>().join(".")
 }
 
-/// smallint, integer and bigint are numbers; of everything else the text may be one.
+/// Returns a SQL expression for the column as a `bigint`. Integer types are cast directly. For other types, the text is
+/// parsed if it looks like an integer.
 fn number(column: &str, oid: u32) -> String {
     match oid {
         20 | 21 | 23 => format!("{column}::bigint"),

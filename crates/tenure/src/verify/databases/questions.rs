@@ -1,35 +1,37 @@
-//! What is asked, in words that both databases understand where they can.
+//! The SQL queries of `tenure verify`, written to work in both PostgreSQL and SQLite where possible.
 
 use super::super::{rows::Run, target::CheckedTable};
 
-/// The columns of a fence row, behind its flow, in the order in which they are read.
+/// The columns of a fence row after `flow`, in the order in which they are read.
 pub(super) const STATE: [&str; 8] = ["lineage", "epoch", "attempt", "holder", "seq", "nonce", "position", "origin"];
 
-/// All fence rows, and what their positions are about; `age` is the seconds since the last change, in the
-/// database's own words.
+/// Returns the query for all fence rows and the subjects of their positions. `age` is the database-specific expression
+/// for the seconds since a row last changed.
 pub(super) fn fences(age: &str) -> String {
     format!("SELECT flow, {}, {age}, about FROM tenure_flow_fence", STATE.join(", "))
 }
 
-/// How many records were kept aside, by flow, and how many of them were cut.
+/// Query that counts each flow's rejected records, and how many of them were truncated.
 pub(super) const ASIDE: &str =
     "SELECT flow, count(*), count(*) FILTER (WHERE length > length(raw)) FROM tenure_rejected GROUP BY flow";
 
-/// The whole trail; behind the flow the row as it was, then as it became.
+/// Returns the query for the entire audit trail. After `flow` come the old values of the fence row, then the new ones.
 pub(super) fn trail() -> String {
     let was = STATE.map(|column| format!("was_{column}"));
     format!("SELECT id, op, flow, {}, {} FROM tenure_fence_audit ORDER BY id", was.join(", "), STATE.join(", "))
 }
 
-/// A name as SQL takes it, whatever it is.
+/// Quotes an arbitrary name as a SQL identifier.
 pub(super) fn quoted(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
-/// The rows of a table as runs of numbers. `group` and `number` are expressions: what tells flows
-/// apart as text, and the number or NULL. Consecutive numbers differ from their rank by the same
-/// amount, so each run is a group of its own; where nobody says that they count up by one, all of a
-/// flow's numbers are one run. The database sorts; what comes back is as long as there are holes.
+/// Returns the query that summarises a table's rows as runs of consecutive sequence numbers. `group` is an expression
+/// for the text that identifies a flow, and `number` is an expression for the sequence number or NULL.
+///
+/// Consecutive numbers all differ from their row number by the same amount, so grouping by that difference yields the
+/// runs. If the sequence is not declared gapless, all of a flow's numbers form one run. The database does the sorting,
+/// and the size of the result depends only on the number of gaps.
 pub(super) fn runs(table: &CheckedTable, from: &str, group: &str, number: &str) -> String {
     let gapless = table.sequence.as_ref().is_some_and(|sequence| sequence.gapless);
     let island = if gapless { "s - row_number() OVER (PARTITION BY g ORDER BY s)" } else { "s IS NULL" };
@@ -42,7 +44,7 @@ pub(super) fn runs(table: &CheckedTable, from: &str, group: &str, number: &str) 
     )
 }
 
-/// A line of [`runs`].
+/// Builds a `Run` from one result row of [`runs`].
 pub(super) fn run(
     group: Option<String>,
     span: (Option<i64>, Option<i64>),
@@ -52,7 +54,7 @@ pub(super) fn run(
 ) -> Run {
     match span {
         (Some(first), Some(last)) => Run { group, span: Some((first, last)), rows, repeated, first_repeated },
-        // Rows without a number do not repeat one.
+        // Rows without a sequence number never count as duplicates.
         _ => Run { group, rows, ..Run::default() },
     }
 }

@@ -1,5 +1,5 @@
-//! SQLite: a file, opened read-only. A read transaction sees one moment and, in the WAL mode that
-//! the sink gives its own files, holds nobody up.
+//! Reads facts from a SQLite file, opened read-only. A read transaction sees one snapshot. In WAL mode, which the sink
+//! sets on the files it creates, it does not block writers.
 
 use std::{collections::BTreeMap, path::Path, sync::mpsc, thread, time::Duration};
 
@@ -18,11 +18,11 @@ use super::{
     questions::{self, quoted},
 };
 
-/// A writer holds the file's lock for the flush of a batch only.
+/// How long to wait for a locked database. A writer only holds the lock while it flushes a batch.
 const BUSY: Duration = Duration::from_secs(10);
 const AGE: &str = "CAST((julianday('now') - julianday(at)) * 86400 AS INTEGER)";
 
-/// A database file.
+/// An open SQLite database file.
 pub struct File {
     path: String,
     db: Connection,
@@ -71,7 +71,8 @@ impl File {
         if found.is_empty() {
             return Ok(None);
         }
-        // In SQLite a quoted name that is no column is a text, so it has to be looked for.
+        // SQLite treats a quoted name that is not a column as a string literal, so check explicitly that the columns
+        // exist.
         for wanted in table.per.iter().chain(table.sequence.as_ref().map(|s| &s.column)) {
             if !found.iter().any(|column| column.eq_ignore_ascii_case(wanted)) {
                 let there = found.join(", ");
@@ -101,7 +102,7 @@ impl File {
         judged.ok_or_else(|| no_trail(&self.name()))
     }
 
-    /// Reads within one transaction, and is interrupted when it takes too long.
+    /// Runs `read` in a single transaction, and interrupts it if it exceeds the timeout.
     fn in_one_moment<T>(&self, read: impl FnOnce(&Connection) -> rusqlite::Result<T>) -> Result<T, Trouble> {
         let (done, waiting) = mpsc::channel::<()>();
         let (handle, limit) = (self.db.get_interrupt_handle(), self.limit);
@@ -124,7 +125,7 @@ impl File {
     fn blame(&self, error: &rusqlite::Error) -> Trouble {
         if error.sqlite_error_code() == Some(ErrorCode::OperationInterrupted) {
             return Trouble::Refused(format!(
-                "{}: no answer within {:?}; give it longer with --timeout",
+                "{}: the query timed out after {:?}; increase --timeout",
                 self.name(),
                 self.limit
             ));
@@ -133,7 +134,7 @@ impl File {
     }
 }
 
-/// Runs a script that writes.
+/// Runs a script that modifies the database.
 pub(super) fn run(path: &str, script: &str) -> Result<(), Trouble> {
     let db = connect(path, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
     db.execute_batch(script).map_err(|error| blame(path, &error))
@@ -142,7 +143,7 @@ pub(super) fn run(path: &str, script: &str) -> Result<(), Trouble> {
 fn connect(path: &str, flags: OpenFlags) -> Result<Connection, Trouble> {
     if !Path::new(path).exists() {
         return Err(Trouble::Missing(format!(
-            "sqlite {path}: there is no such file (relative paths start where you are)"
+            "sqlite {path}: no such file (relative paths start at the current directory)"
         )));
     }
     let open = || {
@@ -163,7 +164,7 @@ fn blame(path: &str, error: &rusqlite::Error) -> Trouble {
     }
 }
 
-/// The fence rows, and what is beside them.
+/// Reads the fence rows, with each one's idle time and the subject of its position.
 fn fences(db: &Connection) -> rusqlite::Result<SinkFacts> {
     if columns(db, super::super::fence::TABLE)?.is_empty() {
         return Ok(SinkFacts::default());
@@ -200,7 +201,7 @@ fn entry(row: &Row<'_>) -> rusqlite::Result<Option<TrailEntry>> {
     Ok((op != "began").then_some(TrailEntry { id, old, new, baseline: op == "seen" }))
 }
 
-/// No column means no table.
+/// Returns a table's column names. The result is empty if the table does not exist.
 fn columns(db: &Connection, table: &str) -> rusqlite::Result<Vec<String>> {
     let mut query = db.prepare("SELECT name FROM pragma_table_info(?)")?;
     query.query_map([table], |row| row.get(0))?.collect()
@@ -246,7 +247,8 @@ fn tallies(db: &Connection, table: &CheckedTable) -> rusqlite::Result<Tallies> {
     Ok(tallies)
 }
 
-/// Columns that Tenure makes have no type: a number is a number, and a text may hold one.
+/// Returns a SQL expression for the column as an integer. Tenure creates columns without a type, so a value may be an
+/// integer or text that contains one.
 fn number(column: &str) -> String {
     format!(
         "CASE typeof({column}) WHEN 'integer' THEN {column}

@@ -1,14 +1,14 @@
-//! The audit trail's tables and triggers, as scripts that people can read before they run them.
+//! The audit trail's table and triggers, as SQL scripts that users can review before running them.
 
 use tenure_core::flow::spec::Database;
 
 use super::{Trouble, no_triggers, questions::STATE};
 
-/// The script that begins a trail, or begins it anew. It takes the fence table for itself for a
-/// moment, so that no change is missed between the rows it notes and the first that it traces.
+/// Returns the script that starts an audit trail, replacing any existing one. It briefly locks the fence table, so that
+/// no change is missed between recording the existing rows and enabling the trigger.
 ///
 /// # Errors
-/// The database has no triggers.
+/// The database does not support triggers.
 pub fn install(database: &Database) -> Result<String, Trouble> {
     Ok(match database {
         Database::Sqlite(_) => sqlite_install(),
@@ -17,10 +17,10 @@ pub fn install(database: &Database) -> Result<String, Trouble> {
     })
 }
 
-/// The script that removes the trail and everything about it.
+/// Returns the script that removes the audit trail and its triggers.
 ///
 /// # Errors
-/// The database has no triggers.
+/// The database does not support triggers.
 pub fn remove(database: &Database) -> Result<String, Trouble> {
     Ok(match database {
         Database::Sqlite(_) => format!("BEGIN IMMEDIATE;\n{SQLITE_DROP}COMMIT;\n"),
@@ -53,9 +53,9 @@ fn definitions(prefix: &str, number: &str, text: &str) -> String {
     STATE.map(|column| format!("{prefix}{column} {}", kind(column))).join(", ")
 }
 
-/// What is there when the trail begins. In PostgreSQL the savepoint gives the line `began` a
-/// transaction number of its own, drawn while nobody else can move a fence: whatever has a greater
-/// one moves its fence afterwards, under the trigger's eyes.
+/// Returns the SQL that records the fence rows that exist when the trail starts. In PostgreSQL, the savepoint gives the
+/// `began` entry its own transaction ID, allocated while the fence table is locked. Any transaction with a greater ID
+/// updates its fence later, so the trigger records it.
 fn baseline() -> String {
     let state = columns("");
     format!(
@@ -67,14 +67,14 @@ INSERT INTO tenure_fence_audit (op, flow, {state}) SELECT 'seen', flow, {state} 
     )
 }
 
-/// The function runs with its owner's rights, so that the nodes' role needs none on the trail and
-/// cannot change it.
+/// Returns the install script for PostgreSQL. The trigger function runs with its owner's privileges, so the nodes' role
+/// needs no privileges on the trail and cannot alter it.
 fn postgres_install() -> String {
     format!(
         "\
--- Each change of a row of tenure_flow_fence appends a line to tenure_fence_audit, in the same transaction:
--- one line (some 250 bytes) per claim and per batch and flow. Nothing removes them but beginning anew or
--- the removal of the trail. If the trail cannot be written, neither can the data.
+-- Every change to a row of tenure_flow_fence appends a row to tenure_fence_audit in the same transaction:
+-- one row (about 250 bytes) for each claim and for each batch of each flow. These rows are only deleted when
+-- the audit trail is reinstalled or removed. If the trail cannot be written, writing the data fails too.
 BEGIN ISOLATION LEVEL READ COMMITTED;
 SET LOCAL lock_timeout = '2s';
 DO $tenure$ BEGIN
@@ -131,9 +131,9 @@ END;
     };
     format!(
         "\
--- Each change of a row of tenure_flow_fence appends a line to tenure_fence_audit, in the same transaction:
--- one line (some 250 bytes) per claim and per batch and flow. Nothing removes them but beginning anew or
--- the removal of the trail. If the trail cannot be written, neither can the data.
+-- Every change to a row of tenure_flow_fence appends a row to tenure_fence_audit in the same transaction:
+-- one row (about 250 bytes) for each claim and for each batch of each flow. These rows are only deleted when
+-- the audit trail is reinstalled or removed. If the trail cannot be written, writing the data fails too.
 BEGIN IMMEDIATE;
 {SQLITE_DROP}CREATE TABLE tenure_fence_audit (
   id INTEGER PRIMARY KEY AUTOINCREMENT, at TEXT NOT NULL DEFAULT (strftime('%Y-%m-%dT%H:%M:%fZ', 'now')),

@@ -1,5 +1,5 @@
-//! Where the rows of each flow end, and where the fence's position says that they do: one transaction
-//! writes both.
+//! Checks that each flow's last row matches the position in its fence. They must agree, because one transaction writes
+//! both.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,23 +14,24 @@ use super::{
 };
 
 const LOST: &str = "rows were deleted, or the table was restored without its fence row";
-const ASIDE: &str = "records of the flow were kept aside, see tenure_rejected";
+const ASIDE: &str = "records of the flow were rejected; see tenure_rejected";
 
 impl<'a> CheckedRows<'a> {
-    /// The fence's position of a flow, unless it is still one in another table or by another field.
+    /// Returns the position in a flow's fence, unless it still refers to a different table or field.
     fn position(&self, known: &DocumentedFlow) -> Option<&'a str> {
         let means_this = self.about.get(&known.id).is_none_or(|about| *about == known.about);
         self.fences.get(&known.id)?.position.as_deref().filter(|it| means_this && !it.is_empty())
     }
 
-    /// Flows that have stored rows without ever finding the position that their document names.
+    /// Reports flows that have stored rows without ever finding the position that their document specifies.
     pub(super) fn without_position(&self) -> Vec<Finding> {
         let finding = |known: &DocumentedFlow| {
             let fence = self.fences.get(&known.id)?;
             let means_this = self.about.get(&known.id).is_none_or(|about| *about == known.about);
             let has_rows =
                 !self.tallies.is_empty() && !self.aside.get(&known.id).is_some_and(|it| it.may_be_all(fence.seq));
-            // A node writes an empty position for such rows. One of release 0.2.0 writes none, as a fresh start does.
+            // A node writes an empty position for such rows. Release 0.2.0 writes no position at all, which looks like
+            // a fresh start.
             let is_missing = fence
                 .position
                 .as_deref()
@@ -43,39 +44,45 @@ impl<'a> CheckedRows<'a> {
         self.table.flows.iter().filter_map(finding).collect()
     }
 
-    /// The position as a number that a row of the flow holds; or why it cannot be compared with rows.
+    /// Returns the flow's position as a number to compare with its rows, or the reason why it cannot be compared.
     fn end(&self, known: &DocumentedFlow) -> Option<Result<(&'a Sequence, i64), &'static str>> {
         let position = self.position(known)?;
         let sequence = self.table.sequence.as_ref();
         let same = sequence.filter(|sequence| known.position.as_ref() == Some(&sequence.column));
         Some(match (same, position.parse()) {
             (Some(sequence), Ok(end)) => Ok((sequence, end)),
-            (Some(_), Err(_)) => Err("only whole numbers are compared"),
+            (Some(_), Err(_)) => Err("only integer positions can be compared"),
             (None, _) if known.position.is_none() => Err("no column holds the position"),
-            (None, _) if sequence.is_some() => Err("--sequence names another column; check without it, too"),
-            (None, _) => Err("the flows of the table keep it in different columns"),
+            (None, _) if sequence.is_some() => {
+                Err("--sequence names a different column than the position; also run the check without it")
+            }
+            (None, _) => Err("the table's flows keep their positions in different columns"),
         })
     }
 
-    /// True if the rows end before the position. Why they may is in the records that were kept aside.
+    /// Returns whether the flow's rows end before its position. Rejected records may explain that.
     pub(super) fn is_short(&self, flow: &str, tally: &Tally) -> bool {
         let end = self.table.known(flow).and_then(|known| self.end(known)?.ok());
         end.zip(tally.span).is_some_and(|((_, end), (_, last))| last < end)
     }
 
-    /// The position of the last row is the fence's. The position of a flow that has no document for this
-    /// table may be one in another table.
+    /// Checks that the flow's last row has the position in its fence. Flows without a document for this table are
+    /// skipped, because their position may refer to another table.
     pub(super) fn beside_fence(&self, flow: &str, tally: &Tally, aside: &RejectedRecords) -> Option<Finding> {
         let known = self.table.known(flow)?;
         let ((sequence, end), (_, last)) = self.end(known)?.ok().zip(tally.span)?;
         let place = format!("{}.{}", self.table.name, sequence.column);
         if last > end {
-            let what = format!("rows up to {last} are there, but the fence's position is {end}");
-            let remedy = "a writer went past the fence, or the fence row was set back";
+            let what = format!("the rows go up to {last}, but the fence's position is {end}");
+            let remedy = "a writer bypassed the fence, or the fence row was rolled back";
             let over = self.fences.get(flow).is_some_and(|fence| fence.origin > 0);
-            let over = over.then_some("the flow began anew (docs/verify.md says when), and these are from before");
+            let over = over.then_some(
+                "the flow started again from scratch (docs/verify.md explains when), and these rows are from \
+                 before that",
+            );
             let opaque = (!known.rises).then_some(
-                "the feed may have gone back; if its positions rise, say `order: increasing` in the document",
+                "the feed may have gone back to an earlier position; if its positions increase, set `order: \
+                 increasing` in the flow document",
             );
             return Some(Finding::violation("past_the_fence", &place, what, remedy).unless(over.or(opaque)));
         }
@@ -83,7 +90,7 @@ impl<'a> CheckedRows<'a> {
             return None;
         }
         let mut tail = Tally::default();
-        // Where numbers need not follow each other, only that of the position was there for certain.
+        // If the numbers need not be consecutive, only the record at the position itself is known to have existed.
         tail.hole(if sequence.gapless && known.resumes { last + 1 } else { end }..=end);
         let tail = tail.explained_by(&aside.numbers);
         let what = format!("the rows end at {last}, but the fence's position is {end}");
@@ -92,8 +99,8 @@ impl<'a> CheckedRows<'a> {
             .then(|| Finding::violation("short_of_the_fence", &place, what, LOST).unless(excused.then_some(ASIDE)))
     }
 
-    /// Flows that have a position in this table and not one row. While rows cannot be told apart, they
-    /// may be anybody's.
+    /// Returns the flows that have a position for this table but no rows in it. If no column distinguishes the flows,
+    /// any existing row may be theirs, so none are returned.
     pub(super) fn gone(&self) -> Vec<&'a DocumentedFlow> {
         if self.table.per.is_none() && !self.tallies.is_empty() {
             return Vec::new();
@@ -105,20 +112,22 @@ impl<'a> CheckedRows<'a> {
         self.table.flows.iter().filter(gone).collect()
     }
 
-    /// A position comes with a row, so there was one.
+    /// Reports flows that have a position but no rows. A position is written together with a row, so rows must have
+    /// been lost.
     pub(super) fn lost(&self) -> Vec<Finding> {
         let gone = self.gone();
         let of_nobody = self.tallies.keys().any(|group| self.flow_of(group.as_deref()).is_none());
         if of_nobody && !gone.is_empty() {
-            let what = format!("no row is there of {}", some_of(gone.iter().map(|known| &known.id), "flow"));
-            let remedy = "the rows of no flow may be theirs; does --per name the right column?";
+            let what = format!("no rows were found for {}", some_of(gone.iter().map(|known| &known.id), "flow"));
+            let remedy = "the rows that match no flow may be theirs; check that --per names the right column";
             return vec![Finding::note("short_of_the_fence", &self.table.name, what, remedy)];
         }
         let lost = |known: &DocumentedFlow| {
-            let what = format!("no row is there, but the fence's position is {}", self.position(known)?);
+            let what = format!("the flow has no rows, but the fence's position is {}", self.position(known)?);
             let fence = self.fences.get(&known.id)?;
             let excused = self.aside.get(&known.id).is_some_and(|aside| {
-                // Each batch had a record, if not a row; but some may be from before another table.
+                // Every batch contained at least one record, even if it produced no row. Some batches may date from
+                // before the flow switched tables.
                 let ever_refused = fence.origin > 0 || aside.may_be_all(fence.seq);
                 ever_refused && self.end(known).is_none_or(|end| end.map_or(true, |(_, end)| aside.may_hold(end)))
             });
@@ -128,17 +137,17 @@ impl<'a> CheckedRows<'a> {
         gone.into_iter().filter_map(lost).collect()
     }
 
-    /// Flows whose rows were not held against their position, by the reason.
+    /// Reports the flows whose rows could not be compared with their position, grouped by reason.
     pub(super) fn not_compared(&self) -> Vec<Finding> {
         let mut flows: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for (group, tally) in self.tallies {
             let known = self.flow_of(group.as_deref()).and_then(|flow| self.table.known(flow));
             let why = known.and_then(|known| match self.end(known)? {
                 Ok((_, end)) if known.skips && tally.span.is_some_and(|(_, last)| last < end) => {
-                    Some("the position is beyond the last row, because records without a row move it, too")
+                    Some("the position is beyond the last row, because records that produce no row also advance it")
                 }
                 Ok(_) if tally.span.is_some() => None,
-                Ok(_) => Some("only whole numbers are compared"),
+                Ok(_) => Some("only integer positions can be compared"),
                 Err(why) => Some(why),
             });
             if let Some((known, why)) = known.zip(why) {

@@ -1,4 +1,4 @@
-//! What records that were kept aside explain.
+//! Decides whether rejected records explain missing rows.
 
 use std::ops::RangeInclusive;
 
@@ -8,41 +8,44 @@ use super::{
 };
 use serde_json::Value;
 
-/// When there are so many records of a flow in `tenure_rejected`, older ones may have made way: release 0.1.0
-/// kept no more, and its nodes may write here still.
+/// Once a flow has this many records in `tenure_rejected`, older ones may have been deleted. Release 0.1.0 kept no more
+/// than this, and its nodes may still be writing to the sink.
 const MAY_MAKE_WAY: i64 = 1_000;
 
 /// A flow's records in `tenure_rejected`.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct RejectedRecords {
-    /// How many are there; the oldest may have made way.
+    /// The number of records. The oldest ones may already have been deleted.
     pub count: i64,
-    /// Of how many the end was cut off, so that nobody can read them.
+    /// The number of records that were truncated and therefore cannot be parsed.
     pub cut: i64,
-    /// The numbers that were found in them.
+    /// The sequence numbers found in the records.
     pub numbers: Vec<i64>,
 }
 
 impl RejectedRecords {
-    /// True if the record of this position may be among them. A record that cannot be read at all moves
-    /// no position, so it is one whose row the table refused; and of that only a cut one hides its number.
+    /// Returns whether the record at this position may be among the rejected ones. An unparsable record does not
+    /// advance the position, so it must be a record whose row the table rejected. The number of such a record is known
+    /// unless it was truncated.
     pub(super) fn may_hold(&self, position: i64) -> bool {
         self.cut > 0 || self.numbers.contains(&position)
     }
 
-    /// True if there may have been nothing else in so many batches: each holds a record at least.
+    /// Returns whether these records may be the entire contents of that many batches, each of which holds at least one
+    /// record.
     pub(super) fn may_be_all(&self, batches: i64) -> bool {
         self.count > 0 && self.count >= batches.min(MAY_MAKE_WAY)
     }
 
-    /// True if these may be the missing numbers, each of which takes a record that tells no number.
+    /// Returns whether the rejected records can account for the missing numbers. Each missing number needs one record
+    /// whose number is unknown.
     pub(super) fn may_explain(&self, left: &[&Tally]) -> bool {
         let needed = left.iter().map(|left| self.needed(left)).fold(0, i64::saturating_add);
         needed <= self.count - self.numbers.len() as i64
     }
 
-    /// What made way for newer records is older than those that are there: above the least number of
-    /// them, each must be accounted for.
+    /// Returns how many missing numbers need a rejected record to explain them. Deleted records are older than the
+    /// remaining ones, so every number above the lowest remaining one must be accounted for.
     fn needed(&self, left: &Tally) -> i64 {
         if self.count < MAY_MAKE_WAY {
             return left.missing;
@@ -53,7 +56,8 @@ impl RejectedRecords {
     }
 }
 
-/// The number in a record that was kept aside: a row as JSON by its columns, or the record itself.
+/// Extracts the sequence number from a rejected record, which is either a row as a JSON object keyed by column, or the
+/// original record.
 pub fn number_aside(raw: &[u8], sequence: &Sequence) -> Option<i64> {
     let json: Value = serde_json::from_slice(raw).ok()?;
     let found = json.get(&sequence.column).or_else(|| json.pointer(sequence.pointer.as_deref()?))?;

@@ -1,36 +1,36 @@
-//! Rows as they are counted: numbers, repetitions and holes.
+//! Tallies of rows: their sequence numbers, duplicates and holes.
 
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
 use tenure_connect::sink::ASIDE_KEPT;
 
-/// More holes than there can be records kept aside cannot all be explained by them; further ones are only
-/// counted.
+/// Maximum number of holes tracked individually; further ones are only counted. This many holes already exceed what the
+/// retained rejected records could explain.
 const HOLES_KEPT: usize = ASIDE_KEPT + 1;
 
-/// Numbers that follow each other in one flow's rows, or its rows without a number.
+/// A run of consecutive sequence numbers in one flow's rows, or that flow's rows without a number.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Run {
-    /// What the column that names the flow holds.
+    /// The value of the column that identifies the flow.
     pub group: Option<String>,
-    /// The first number and the last; none for rows without a number.
+    /// The first and last sequence number, or `None` for rows without a number.
     pub span: Option<(i64, i64)>,
-    /// How many rows.
+    /// The number of rows.
     pub rows: i64,
-    /// How many of them repeat a number.
+    /// The number of rows that duplicate an earlier sequence number.
     pub repeated: i64,
-    /// The first number that is there more than once.
+    /// The first sequence number that occurs more than once.
     pub first_repeated: Option<i64>,
 }
 
-/// One flow's rows.
+/// A summary of one flow's rows.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Tally {
-    /// How many there are.
+    /// The number of rows.
     pub rows: i64,
-    /// How many have no number.
+    /// The number of rows without a sequence number.
     pub unnumbered: i64,
-    /// The first number and the last.
+    /// The first and last sequence number.
     pub span: Option<(i64, i64)>,
     pub(super) repeated: i64,
     pub(super) first_repeated: Option<i64>,
@@ -39,12 +39,12 @@ pub struct Tally {
     pub(super) missing: i64,
 }
 
-/// All rows of a table, by what the column that names the flow holds.
+/// The tallies of a table, keyed by the value of the column that identifies the flow.
 pub type Tallies = BTreeMap<Option<String>, Tally>;
 
 impl Tally {
-    /// Counts a run; those of a group come in rising order. Between them are holes if the numbers
-    /// are said to count up by one.
+    /// Adds a run to the tally. Runs must be added in ascending order. If the sequence is `gapless`, the gaps between
+    /// runs count as holes.
     pub fn add(&mut self, run: &Run, gapless: bool) {
         self.rows += run.rows;
         let Some((first, last)) = run.span else {
@@ -68,7 +68,7 @@ impl Tally {
         }
     }
 
-    /// Takes the numbers of records that were kept aside out of the holes.
+    /// Returns the tally with the sequence numbers of rejected records removed from its holes.
     pub(super) fn explained_by(&self, numbers: &[i64]) -> Tally {
         let mut left = Tally { holes: Vec::new(), missing: 0, ..self.clone() };
         let mut numbers: Vec<i64> = numbers.to_vec();
@@ -86,14 +86,15 @@ impl Tally {
                 left.hole(start..=*hole.end());
             }
         }
-        // Those that were only counted are not explained.
+        // Holes that were only counted, and not tracked individually, remain unexplained.
         left.missing =
             left.missing.saturating_add(self.missing - self.holes.iter().map(size).fold(0, i64::saturating_add));
         left
     }
 }
 
-/// How many numbers a hole has; a column may hold the least and the greatest there are.
+/// Returns how many numbers a hole covers. The arithmetic saturates, because a column may hold `i64::MIN` and
+/// `i64::MAX`.
 pub(super) fn size(hole: &RangeInclusive<i64>) -> i64 {
     hole.end().saturating_sub(*hole.start()).saturating_add(1).max(0)
 }

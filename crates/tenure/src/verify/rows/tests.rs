@@ -6,7 +6,7 @@ use super::{
     *,
 };
 
-/// Fence rows that do not say which table their position is about.
+/// An empty `about` map, for fence rows that do not record which table their position refers to.
 static UNTOLD: BTreeMap<String, String> = BTreeMap::new();
 
 fn table(per: Option<&str>, flows: &[&str]) -> CheckedTable {
@@ -28,7 +28,7 @@ fn table(per: Option<&str>, flows: &[&str]) -> CheckedTable {
     }
 }
 
-/// The runs that a database would tell of these numbers.
+/// Tallies these numbers from the runs that a database would return for them.
 pub(in super::super) fn tally(numbers: &[i64]) -> Tally {
     let mut tally = Tally::default();
     let mut runs: Vec<Run> = Vec::new();
@@ -50,7 +50,7 @@ pub(in super::super) fn tally(numbers: &[i64]) -> Tally {
     tally
 }
 
-/// The fence of flow `f` with that position.
+/// Returns a fence for flow `f` at the given position.
 fn at(position: i64) -> Fences {
     [("f".to_owned(), Fence { position: Some(position.to_string()), ..fence("f", 1, 3) })].into()
 }
@@ -95,9 +95,9 @@ fn a_record_that_was_kept_aside_is_no_hole() {
     assert_eq!(said[1], ("hole", true, "missing: 5, 7 (2 numbers)".to_owned()));
     assert_eq!(found(&[1, 3], &at(3), kept(1, &[2])).len(), 1, "the hole is explained");
     let unread = found(&[1, 3], &at(3), kept(1, &[]));
-    assert_eq!((unread[0].0, unread[0].1), ("hole", false), "it may be the one that nobody can read");
-    assert!(found(&[1, 4], &at(4), kept(1, &[]))[0].1, "two cannot be the one that nobody can read");
-    assert!(!found(&[1, 4], &at(4), kept(1_000, &[]))[0].1, "older ones have made way");
+    assert_eq!((unread[0].0, unread[0].1), ("hole", false), "it may be the unreadable record");
+    assert!(found(&[1, 4], &at(4), kept(1, &[]))[0].1, "one unreadable record cannot explain two numbers");
+    assert!(!found(&[1, 4], &at(4), kept(1_000, &[]))[0].1, "older rejected records may have been deleted");
 }
 
 #[test]
@@ -107,19 +107,19 @@ fn records_that_made_way_for_newer_ones_explain_only_what_is_older() {
         let said = found(numbers, &at(*numbers.last().unwrap()), kept(1_000, &thousand));
         said.iter().any(|(code, violation, _)| *code == "hole" && *violation)
     };
-    assert!(!is_violation(&[1, 4, 1_006]), "2, 3 and 5 may have been kept aside once");
+    assert!(!is_violation(&[1, 4, 1_006]), "2, 3 and 5 may have been rejected earlier");
     assert!(is_violation(&[1, 4, 1_006, 1_009]), "1007 and 1008 are newer than what is kept");
 }
 
 #[test]
 fn repeated_rows_are_counted_and_the_first_is_named() {
-    let what = "3 rows too many, the first at 2".to_owned();
+    let what = "3 duplicate rows, the first at 2".to_owned();
     assert_eq!(found(&[1, 2, 2, 2, 3, 3], &at(3), kept(0, &[])), [("duplicate", true, what)]);
 }
 
 #[test]
 fn a_row_past_the_fence_is_a_violation() {
-    let what = "rows up to 4 are there, but the fence's position is 3".to_owned();
+    let what = "the rows go up to 4, but the fence's position is 3".to_owned();
     assert_eq!(found(&[1, 2, 3, 4], &at(3), kept(0, &[])), [("past_the_fence", true, what)]);
 }
 
@@ -128,8 +128,11 @@ fn rows_that_end_before_the_fence_are_a_violation_unless_the_last_was_kept_aside
     let what = "the rows end at 2, but the fence's position is 3".to_owned();
     assert_eq!(found(&[1, 2], &at(3), kept(0, &[])), [("short_of_the_fence", true, what)]);
     assert_eq!(found(&[1, 2], &at(3), kept(1, &[3])), []);
-    assert!(found(&[1, 2], &at(3), kept(1, &[]))[0].1, "what nobody can read moves no position");
-    assert!(!found(&[1, 2], &at(3), RejectedRecords { cut: 1, ..kept(1, &[]) })[0].1, "a refused row may be cut");
+    assert!(found(&[1, 2], &at(3), kept(1, &[]))[0].1, "an unreadable record does not advance the position");
+    assert!(
+        !found(&[1, 2], &at(3), RejectedRecords { cut: 1, ..kept(1, &[]) })[0].1,
+        "a rejected row may be truncated"
+    );
 }
 
 #[test]
@@ -138,13 +141,13 @@ fn a_lost_tail_takes_as_many_records_aside_as_it_has_numbers() {
         let said = found(&[1, 2], &at(end), aside);
         said.iter().any(|(code, violation, _)| *code == "short_of_the_fence" && *violation)
     };
-    assert!(is_violation(9, kept(1, &[9])), "3 to 8 are nowhere");
-    assert!(is_violation(9, kept(6, &[9])), "five that nobody can read are no six");
+    assert!(is_violation(9, kept(1, &[9])), "3 to 8 are unaccounted for");
+    assert!(is_violation(9, kept(6, &[9])), "five unreadable records cannot explain six numbers");
     assert!(!is_violation(9, kept(7, &[9])));
     assert!(!is_violation(5, kept(3, &[3, 4, 5])));
     let thousand = |first: i64| kept(1_000, &(first..first + 1_000).collect::<Vec<_>>());
-    assert!(is_violation(2_000, thousand(3)), "what made way for these is older");
-    assert!(!is_violation(2_000, thousand(1_001)), "3 to 1000 have made way");
+    assert!(is_violation(2_000, thousand(3)), "deleted rejected records are older than these");
+    assert!(!is_violation(2_000, thousand(1_001)), "3 to 1000 may have been rejected and deleted");
     let split = found(&[1, 3], &at(5), kept(2, &[5]));
     assert_eq!(split.iter().filter(|(_, violation, _)| *violation).count(), 1, "one cannot be both 2 and 4");
 }
@@ -160,7 +163,7 @@ fn where_numbers_need_not_follow_each_other_only_the_last_must_be_aside() {
     }
 }
 
-/// What is found if these groups are all the rows there are, and flow `f` has that position.
+/// Returns the findings for a table that only has rows for these groups, when flow `f` is at the given position.
 fn left(
     table: &CheckedTable,
     groups: &[&str],
@@ -184,7 +187,7 @@ fn a_position_without_a_row_is_a_violation() {
     assert_eq!(weights(&said), [("short_of_the_fence", true)]);
     assert_eq!(
         (said[0].flow.as_deref(), &*said[0].what),
-        (Some("f"), "no row is there, but the fence's position is 60")
+        (Some("f"), "the flow has no rows, but the fence's position is 60")
     );
     let alone = CheckedTable { per: None, ..table.clone() };
     assert_eq!(weights(&left(&alone, &[], "60", kept(0, &[]), None)), [("short_of_the_fence", true); 2]);
@@ -196,7 +199,11 @@ fn a_position_without_a_row_is_excused_where_there_was_none_or_nobody_knows_whos
     let table = table(Some("feed"), &["f", "g"]);
     let said = |groups: &[&str], aside, about| weights(&left(&table, groups, "60", aside, about));
     assert_eq!(said(&["g"], kept(3, &[58, 59, 60]), None), [("short_of_the_fence", false)], "every row was refused");
-    assert_eq!(said(&["g"], kept(2, &[59, 60]), None), [("short_of_the_fence", true)], "three batches had three");
+    assert_eq!(
+        said(&["g"], kept(2, &[59, 60]), None),
+        [("short_of_the_fence", true)],
+        "three batches had at least three records"
+    );
     assert_eq!(said(&["g"], kept(3, &[58]), None), [("short_of_the_fence", true)], "but not the last");
     assert_eq!(said(&["g"], kept(0, &[]), Some("t2 /n")), [], "it is a position in another table");
     assert_eq!(said(&["g"], kept(0, &[]), Some("t /time")), [], "it is a time, not a number");
@@ -217,12 +224,15 @@ fn rows_that_are_not_compared_with_the_fence_are_told_once_for_each_reason() {
         ("not_compared", format!("rows were not compared with the fence's position: {flows}"), why.to_owned())
     };
     assert_eq!(said(&whole, "1"), []);
-    assert_eq!(said(&whole, "x"), [note("f", "only whole numbers are compared")]);
+    assert_eq!(said(&whole, "x"), [note("f", "only integer positions can be compared")]);
     let mut other = whole.clone();
     other.sequence.as_mut().unwrap().column = "m".into();
-    assert_eq!(said(&other, "1"), [note("f, g", "--sequence names another column; check without it, too")]);
+    assert_eq!(
+        said(&other, "1"),
+        [note("f, g", "--sequence names a different column than the position; also run the check without it")]
+    );
     let different = CheckedTable { sequence: None, ..whole.clone() };
-    assert_eq!(said(&different, "1"), [note("f, g", "the flows of the table keep it in different columns")]);
+    assert_eq!(said(&different, "1"), [note("f, g", "the table's flows keep their positions in different columns")]);
     let mut nowhere = whole;
     nowhere.flows.iter_mut().for_each(|known| known.position = None);
     assert_eq!(said(&nowhere, "1"), [note("f, g", "no column holds the position")]);
@@ -237,7 +247,7 @@ fn a_flow_that_was_started_over_is_excused() {
     assert_eq!(weights, [("duplicate", false), ("past_the_fence", false)]);
 }
 
-/// Codes, and whether they are violations.
+/// Returns each finding's code and whether it is a violation.
 fn weights(found: &[Finding]) -> Vec<(&'static str, bool)> {
     found.iter().map(|finding| (finding.code, finding.is_violation())).collect()
 }
@@ -288,7 +298,7 @@ fn rows_of_a_flow_that_writes_into_another_table_now_are_not_held_against_its_fe
         strangers: true,
         about: &UNTOLD,
     };
-    assert_eq!(weights(&rows.judge()), [("hole", false)], "nor does its document tell of these");
+    assert_eq!(weights(&rows.judge()), [("hole", false)], "no document covers these rows");
 }
 
 #[test]
@@ -311,7 +321,7 @@ fn rows_without_a_number_are_named() {
         strangers: false,
         about: &UNTOLD,
     };
-    assert_eq!(rows.judge()[0].what, "2 rows without a whole number");
+    assert_eq!(rows.judge()[0].what, "2 rows without an integer value");
     let mut derived = table.clone();
     derived.sequence.as_mut().unwrap().gapless = false;
     let said = CheckedRows { table: &derived, ..rows }.judge();

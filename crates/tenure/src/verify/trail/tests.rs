@@ -12,7 +12,7 @@ fn written(old: &Fence) -> Fence {
     Fence { seq, nonce: seq * 11, position: Some((seq * 10).to_string()), ..old.clone() }
 }
 
-/// The trail of a row that went through these states, and what it tells in the end.
+/// Checks the audit trail of a fence row that went through these states.
 fn told(states: &[Option<Fence>]) -> (TrailSummary, Vec<Finding>) {
     let mut trail = Trail::default();
     for (n, pair) in states.windows(2).enumerate() {
@@ -28,7 +28,7 @@ fn codes(states: &[Option<Fence>]) -> Vec<&'static str> {
     found.iter().map(|finding| finding.code).collect()
 }
 
-/// None, claim, batch, batch.
+/// Returns the states of a row that is absent, then claimed, then written by two batches.
 fn begun() -> Vec<Option<Fence>> {
     let first = fence("f", 1, 0);
     let one = written(&first);
