@@ -1,33 +1,33 @@
-//! The words of a watch.
+//! The events that a watch delivers.
 
 use serde::{Deserialize, Serialize};
 
 use crate::{Entry, Key, Revision};
 
-/// The whole vocabulary of a watch. A reconnect is [`Change::Begin`], not an error for the reader.
+/// An event delivered by a watch. A reconnect appears as [`Change::Begin`], not as an error.
 ///
-/// A watch speaks in lists, `Begin Has* Ready`, and in changes, `(Put | Gone)* At`; a list may come
-/// at any time between changes. A reader keeps the last finished list and lays the changes on it.
+/// A watch delivers full listings, `Begin Has* Ready`, and incremental changes, `(Put | Gone)* At`. A listing may occur
+/// at any point between changes. A reader keeps the last complete listing and applies the changes to it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Change {
-    /// A list starts; what was known before is void once `Ready` comes. A list that breaks off
-    /// (the watch ends within it) counts for nothing.
+    /// Starts a full listing, which replaces the reader's state once `Ready` arrives. If the watch closes before then,
+    /// the partial listing must be discarded.
     Begin,
-    /// One entry of the list.
+    /// One entry of a listing.
     Has(Entry),
-    /// The list is complete as of that revision: what it lacks does not exist.
+    /// The listing is complete as of this revision. Keys that it did not include do not exist.
     Ready(Revision),
-    /// A key was written, at `entry.modified`.
+    /// A key was written at revision `entry.modified`.
     Put(Entry),
-    /// A key went, at that revision.
+    /// A key was deleted at this revision.
     Gone(Key, Revision),
-    /// Everything up to that revision has been told. Sent after changes and at rest; a next watch
-    /// goes on from here.
+    /// All changes up to this revision have been delivered, so a new watch can resume from it. Sent after changes, and
+    /// also to idle watches.
     At(Revision),
 }
 
 impl Change {
-    /// The key that was listed, written or removed.
+    /// Returns the key that was listed, written or deleted.
     pub fn key(&self) -> Option<&Key> {
         match self {
             Change::Has(entry) | Change::Put(entry) => Some(&entry.key),
@@ -36,7 +36,7 @@ impl Change {
         }
     }
 
-    /// The revision at which it happened, or up to which it speaks. A list has one only at its end.
+    /// Returns the revision of the change or progress marker. In a listing, only the final `Ready` has one.
     pub fn revision(&self) -> Option<Revision> {
         match self {
             Change::Put(entry) => Some(entry.modified),
@@ -45,7 +45,7 @@ impl Change {
         }
     }
 
-    /// The bytes of its key and value: what a queue or a ring counts.
+    /// Returns the size of the key and value in bytes, as counted by watch queues and the history.
     pub fn size(&self) -> usize {
         match self {
             Change::Has(entry) | Change::Put(entry) => entry.key.len() + entry.value.len(),

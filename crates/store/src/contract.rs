@@ -1,15 +1,14 @@
-//! The contract as a suite: one function per promise, for every engine alike.
+//! The contract test suite: one function per guarantee of the store, shared by all engines.
 //!
-//! An engine is judged at a [`Bench`], which knows how to let time pass for it and how to bring it
-//! into the corners that matter. Give the suite a fresh bench per promise:
+//! An engine provides a [`Bench`], which lets the suite advance the engine's clock and trigger edge cases. Give the
+//! suite a fresh bench for each test:
 //!
 //! ```text
 //! tenure_store::contract! { #[tokio::test] MyBench::fresh().await }
 //! ```
 //!
-//! makes one test per promise, named like it. [`PROMISES`] is the same as data, for a runner of
-//! another kind. The suite needs no runtime of its own: it spawns nothing and sleeps only by
-//! [`Bench::pass`].
+//! This generates one test per guarantee, named after it. [`PROMISES`] lists the same tests as data, for other test
+//! runners. The suite needs no runtime of its own: it spawns no tasks, and sleeps only through [`Bench::pass`].
 
 use std::{future::poll_fn, sync::Arc, task::Poll, time::Duration};
 
@@ -28,52 +27,53 @@ pub use leases::*;
 pub use reads::*;
 pub use watches::*;
 
-/// How long the suite waits for what must come, as [`Bench::pass`] counts it.
+/// Maximum time that the suite waits for an expected event, measured by [`Bench::pass`].
 pub const PATIENCE: Duration = Duration::from_secs(20);
-/// The steps it waits in.
+/// Interval at which the suite advances the clock while it waits.
 const STEP: Duration = Duration::from_millis(20);
 
-/// An engine on the bench: fresh and empty at first, and touched by the suite alone.
+/// The test harness for an engine. The store must start empty, and only the suite may use it.
 pub trait Bench: Send + Sync {
-    /// The engine under judgement; always the same one.
+    /// Returns the store under test. Every call returns a handle to the same store.
     fn store(&self) -> Arc<dyn Store>;
 
-    /// Another handle to the same data (another server, another connection), where there is one.
+    /// Returns a second handle to the same data, through another server or connection if the engine has one.
     fn other_handle(&self) -> Arc<dyn Store> {
         self.store()
     }
 
-    /// The time to live of the leases that the suite lets run out. Short makes the suite fast, but
-    /// a renewal and a read must fit into a half of it.
+    /// Returns the TTL for leases that the suite lets expire. A short TTL makes the suite fast, but a renewal and a
+    /// read must complete within half of it.
     fn ttl(&self) -> Duration;
 
-    /// Lets that much time pass, by the clock that the engine's leases go by.
+    /// Lets `time` pass on the clock that the engine uses for leases.
     fn pass(&self, time: Duration) -> BoxFuture<'_, ()>;
 
-    /// That clock's reading, from any start. It must not run ahead of the engine's.
+    /// Returns the current time on the lease clock, from an arbitrary origin. It must not run ahead of the engine's
+    /// clock.
     fn now(&self) -> Duration;
 
-    /// Makes the engine forget its history, so that no watch can go on from before now.
+    /// Makes the engine discard its change history, so that no watch can resume from an earlier revision.
     fn compact(&self) -> BoxFuture<'_, ()>;
 
-    /// Lets the next commit through [`Bench::store`] happen and its answer get lost.
+    /// Makes the next commit through [`Bench::store`] take effect but lose its response.
     fn lose_next_answer(&self);
 }
 
-/// One promise and how to judge it.
+/// One test of the contract suite.
 #[derive(Clone, Copy)]
 pub struct ContractPromise {
-    /// The promise, as the name of its function.
+    /// The name of the test function, which states the guarantee.
     pub name: &'static str,
-    /// Judges it on a fresh bench; a broken promise panics and says how.
+    /// Runs the test on a fresh bench. Panics with a description if the guarantee is violated.
     pub judge: for<'b> fn(&'b dyn Bench) -> BoxFuture<'b, ()>,
 }
 
-/// Every promise of the contract.
+/// All tests of the contract suite.
 pub const PROMISES: &[ContractPromise] = crate::contract!(table);
 
-/// Makes a test of every promise: `contract! { #[tokio::test] fresh_bench().await }`. The expression
-/// is evaluated once per test, within its async body, and gives a [`Bench`](crate::contract::Bench).
+/// Generates one test per guarantee: `contract! { #[tokio::test] fresh_bench().await }`. The expression is evaluated
+/// once in each test's async body, and must produce a [`Bench`](crate::contract::Bench).
 #[macro_export]
 macro_rules! contract {
     (table) => { $crate::contract!(@each table) };
@@ -127,7 +127,7 @@ fn keys(names: &[&str]) -> Vec<Key> {
     names.iter().map(|name| key(name)).collect()
 }
 
-/// The revision of a commit that must have happened.
+/// Asserts that a commit succeeded, and returns its revision.
 #[track_caller]
 fn done(committed: Committed) -> Revision {
     match committed {
@@ -136,7 +136,7 @@ fn done(committed: Committed) -> Revision {
     }
 }
 
-/// The guard of a commit that must have been refused.
+/// Asserts that a commit was rejected by a guard, and returns that guard.
 #[track_caller]
 fn refused(committed: Committed) -> Guard {
     match committed {
@@ -157,7 +157,7 @@ async fn read(bench: &dyn Bench, prefixes: &[&str]) -> Snapshot {
     bench.store().read(keys(prefixes)).await.expect("a store that is up can be read")
 }
 
-/// The entry under exactly that key.
+/// Returns the entry with exactly this key.
 async fn get(bench: &dyn Bench, name: &str) -> Option<Entry> {
     read(bench, &[name]).await.entries.into_iter().find(|entry| &*entry.key == name)
 }
@@ -166,7 +166,7 @@ async fn grant(bench: &dyn Bench, ttl: Duration) -> LeaseId {
     bench.store().grant(ttl).await.expect("a store that is up grants leases")
 }
 
-/// Lets other futures of this task run, so that those joined with it interleave.
+/// Yields once, so that futures joined with the current one can interleave with it.
 async fn let_others_run() {
     let mut waited = false;
     poll_fn(|context| {

@@ -1,4 +1,4 @@
-//! What is stored: keys, values, and the numbers of the commits that wrote them.
+//! The stored data: keys, values, and the revisions of the commits that wrote them.
 
 use std::{fmt, sync::Arc};
 
@@ -6,12 +6,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::LeaseId;
 
-/// A key: UTF-8 text, at most [`KEY_MAX`](crate::KEY_MAX) bytes. Slashes are a convention of the callers.
+/// A key: UTF-8 text of at most [`KEY_MAX`](crate::KEY_MAX) bytes. Slashes have no special meaning to the store.
 pub type Key = Arc<str>;
 /// A value: at most [`VALUE_MAX`](crate::VALUE_MAX) bytes.
 pub type Value = Arc<[u8]>;
 
-/// The store's number of a commit. Zero is before the first one.
+/// The sequence number that the store assigns to a commit. Zero is the state before the first commit.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Revision(pub u64);
@@ -23,20 +23,20 @@ pub struct Entry {
     pub key: Key,
     /// The value.
     pub value: Value,
-    /// The revision that created the key (since it was last absent).
+    /// The revision at which the key was created, or recreated after a deletion.
     pub created: Revision,
-    /// The revision that last wrote it.
+    /// The revision at which the key was last written.
     pub modified: Revision,
-    /// The lease it is tied to.
+    /// The lease that the key is attached to, if any.
     pub lease: Option<LeaseId>,
 }
 
 /// All entries under some prefixes, as of one revision, in key order.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Snapshot {
-    /// As of when.
+    /// The revision at which the entries were read.
     pub at: Revision,
-    /// The entries.
+    /// The entries, in key order.
     pub entries: Vec<Entry>,
 }
 

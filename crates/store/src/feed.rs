@@ -1,9 +1,9 @@
-//! From one state to many readers: a hub that feeds running watches, for engines to share.
+//! Distributes the changes of one state to many watches. Shared by all engines.
 //!
-//! An engine keeps a [`WatchHub`] under the same lock as its [`StoreState`], calls [`WatchHub::publish`] after
-//! the commands it has applied, [`WatchHub::open`] for every new watch, and [`WatchHub::tick`] a few times
-//! a second. The hub never waits for a reader: one that falls too far behind loses its watch and
-//! opens another, from the last revision it has seen.
+//! An engine keeps a [`WatchHub`] under the same lock as its [`StoreState`]. It calls [`WatchHub::publish`] after
+//! applying commands, [`WatchHub::open`] for every new watch, and [`WatchHub::tick`] a few times per second. The hub
+//! never waits for a reader. If a reader falls too far behind, its watch is closed, and it opens a new one from the
+//! last revision that it saw.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -17,7 +17,7 @@ mod queue;
 
 pub use queue::{BATCH_WEIGHT, CHANGE_WEIGHT, QUEUE_WEIGHT_MAX};
 
-/// Feeds the watches of one engine.
+/// Delivers changes to the open watches of one engine.
 #[derive(Default)]
 pub struct WatchHub {
     feeds: BTreeMap<FeedId, Feed>,
@@ -29,17 +29,17 @@ pub struct WatchHub {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct FeedId(u64);
 
-/// The hub's end of one watch. Dropping it ends the watch.
+/// The hub's side of one watch. Dropping it closes the watch.
 struct Feed {
     queue: Weak<Queue>,
     prefixes: Prefixes,
-    /// The last revision up to which the reader was told everything.
+    /// The revision up to which all changes have been queued for the reader.
     told: Revision,
     stalled: bool,
 }
 
-/// Which feeds want which keys: to feed a key costs a look-up per distinct length of prefix, not
-/// one per watch.
+/// An index from key prefixes to watches. Finding the watches for a key costs one lookup per distinct prefix length,
+/// rather than one per watch.
 #[derive(Default)]
 struct Wanted {
     by_prefix: HashMap<Key, Vec<FeedId>>,
@@ -47,13 +47,13 @@ struct Wanted {
 }
 
 impl WatchHub {
-    /// A hub without watches.
+    /// Creates a hub with no watches.
     pub fn new() -> WatchHub {
         WatchHub::default()
     }
 
-    /// Feeds all that happened to the state since the last call. Where that is no longer known (a
-    /// snapshot took the place of many commands), every watch is ended.
+    /// Delivers all changes since the last call. If they are no longer in the history, for example because a snapshot
+    /// was installed, closes every watch.
     pub fn publish(&mut self, state: &StoreState) {
         let since = std::mem::replace(&mut self.published, state.revision());
         if since == self.published || self.feeds.is_empty() {
@@ -65,9 +65,9 @@ impl WatchHub {
         }
     }
 
-    /// Opens a watch, with what follows `from`, or with a list where that is not known (or not
-    /// asked for). An engine whose state may lag must have brought it up to `from`, and to every
-    /// acknowledged commit, before.
+    /// Opens a watch that starts with the changes after `from`. It starts with a full listing instead if `from` is
+    /// `None` or is not in the history. An engine whose state may lag must first bring it up to `from` and to every
+    /// acknowledged commit.
     pub fn open(&mut self, state: &StoreState, prefixes: Vec<Key>, from: Option<Revision>) -> Box<dyn Watch> {
         self.publish(state);
         let prefixes = Prefixes::new(prefixes);
@@ -81,8 +81,8 @@ impl WatchHub {
         Box::new(Reader(queue))
     }
 
-    /// Tells every watch that has not heard of it how far the store has come. To be called every
-    /// [`PROGRESS_INTERVAL`](crate::PROGRESS_INTERVAL), so that a reader at rest knows that it is not stalled.
+    /// Sends the latest revision to every watch that has not received it. Call this every
+    /// [`PROGRESS_INTERVAL`](crate::PROGRESS_INTERVAL), so that an idle reader can tell that its watch is not stalled.
     pub fn tick(&mut self) {
         let behind: Vec<FeedId> =
             self.feeds.iter().filter(|(_, feed)| feed.is_behind(self.published)).map(|(id, _)| *id).collect();
@@ -91,18 +91,18 @@ impl WatchHub {
         }
     }
 
-    /// Ends every watch, after what is already queued.
+    /// Closes every watch. Readers still receive the changes that are already queued.
     pub fn cut(&mut self) {
         self.feeds.clear();
         self.wanted = Wanted::default();
     }
 
-    /// Makes every watch of now stalled: it stays open and hears nothing more. For tests of readers.
+    /// Stalls every open watch: it stays open but receives nothing more. For testing readers.
     pub fn stall(&mut self) {
         self.feeds.values_mut().for_each(|feed| feed.stalled = true);
     }
 
-    /// How many watches are open.
+    /// Returns the number of open watches.
     pub fn watches(&self) -> usize {
         self.feeds.len()
     }
@@ -146,7 +146,7 @@ impl Feed {
         self.told < published || self.queue.strong_count() == 0
     }
 
-    /// Whether the watch goes on.
+    /// Queues batches for the reader. Returns whether the watch is still open.
     fn push(&self, batches: Vec<Vec<Change>>) -> bool {
         self.queue.upgrade().is_some_and(|queue| self.stalled || queue.push(batches))
     }
@@ -185,7 +185,7 @@ impl Wanted {
         }
     }
 
-    /// The feeds that want a key, each once: no feed has two prefixes of one key.
+    /// Returns the watches that cover a key. Each appears once, because no watch has overlapping prefixes.
     fn by<'a>(&'a self, key: &'a Key) -> impl Iterator<Item = FeedId> + 'a {
         let starts = self.lengths.keys().map_while(|length| (*length <= key.len()).then_some(*length));
         starts.filter_map(|length| self.by_prefix.get(key.get(..length)?)).flatten().copied()
@@ -208,7 +208,7 @@ mod tests {
         paths.iter().map(|path| Key::from(*path)).collect()
     }
 
-    /// What the watch has ready, without waiting: `None` when there is nothing yet.
+    /// Polls the watch without waiting. Returns `None` if no batch is ready.
     fn ready(watch: &mut Box<dyn Watch>) -> Option<Option<Vec<Change>>> {
         watch.next().now_or_never()
     }

@@ -1,4 +1,4 @@
-//! The last changes, so that a watch can go on where another one ended.
+//! The history of recent changes, which lets a new watch resume where an earlier one stopped.
 
 use std::collections::VecDeque;
 
@@ -6,16 +6,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Change, Revision, prefixes::Prefixes};
 
-/// The most changes that are kept.
+/// Maximum number of changes kept in the history.
 pub const HISTORY_CHANGES_MAX: usize = 16 * 1024;
-/// The most bytes of keys and values that are kept (one commit larger than this is kept whole).
+/// Maximum bytes of keys and values kept in the history. A single larger commit is still kept complete.
 pub const HISTORY_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// A bounded ring of changes. It forgets whole revisions, oldest first, and never the latest one.
-/// It forgets by count, not by time, so every replica forgets alike.
+/// A bounded ring buffer of changes. It evicts complete revisions, oldest first, and never the latest one. Eviction
+/// depends on size rather than time, so all replicas evict the same changes.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct History {
-    /// Every change after this revision is here.
+    /// The history contains every change after this revision.
     floor: Revision,
     changes: VecDeque<Change>,
     bytes: usize,
@@ -34,8 +34,8 @@ impl History {
         }
     }
 
-    /// The changes after `since` under the prefixes, in order. `None` when some of them have been
-    /// forgotten.
+    /// Returns the changes after `since` under the prefixes, in order. Returns `None` if some of them have been
+    /// evicted.
     pub fn since(&self, since: Revision, prefixes: &Prefixes) -> Option<Vec<Change>> {
         if since < self.floor {
             return None;
@@ -45,12 +45,12 @@ impl History {
         Some(later.filter(|change| change.key().is_some_and(|key| prefixes.cover(key))).cloned().collect())
     }
 
-    /// Forgets everything up to and including `at`, the latest revision there is.
+    /// Discards all changes. `at` must be the store's latest revision.
     pub fn forget(&mut self, at: Revision) {
         *self = History { floor: at, ..History::default() };
     }
 
-    /// Every change after this revision is still known.
+    /// Returns the revision after which the history is complete.
     pub fn floor(&self) -> Revision {
         self.floor
     }
@@ -63,7 +63,7 @@ impl History {
         self.changes.front().and_then(Change::revision)
     }
 
-    /// Half a revision would be a silent gap, so all of it goes.
+    /// Evicts all changes of the oldest revision. Keeping part of it would leave an undetectable gap.
     fn forget_oldest(&mut self) {
         let Some(oldest) = self.oldest() else { return };
         while self.oldest() == Some(oldest) {

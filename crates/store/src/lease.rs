@@ -1,4 +1,4 @@
-//! Leases: what ends by itself unless it is kept alive.
+//! Leases, which expire unless they are renewed.
 
 use std::fmt;
 
@@ -6,20 +6,20 @@ use serde::{Deserialize, Serialize};
 
 use crate::Revision;
 
-/// The id of a lease. Ids rise from 1 and are never given twice.
+/// The ID of a lease. IDs increase from 1 and are never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct LeaseId(pub u64);
 
-/// The answer to a renewal.
+/// The response to a lease renewal.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Renewal {
-    /// The lease lives on, at least its time to live from the receipt of the renewal.
+    /// The lease was renewed. It lasts at least one TTL from the time at which the store received the renewal.
     Alive {
-        /// A revision that was committed when the answer was made, for finding stalled watches.
+        /// A revision that was committed when the store responded. Used to detect stalled watches.
         committed: Revision,
     },
-    /// The lease has ended, by a commit, or there never was one of that id. Final.
+    /// A commit has ended the lease, or no lease with this ID ever existed. This result is final.
     Gone,
 }
 

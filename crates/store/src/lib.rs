@@ -1,71 +1,68 @@
-//! A small transactional store: keys and bytes, guarded commits, watches, leases. It knows no word
-//! of Tenure's own, so that an engine can be judged alone.
+//! A small transactional key-value store with guarded commits, watches and leases. It has no knowledge of flows or
+//! nodes, so an engine can be tested on its own.
 //!
-//! Read [`memory`] for the whole meaning in one short engine, and [`mod@contract`] to judge another.
+//! See [`memory`] for a short reference engine, and [`mod@contract`] for the test suite that every engine must pass.
 //!
-//! # What every engine promises
+//! # Guarantees of every engine
 //!
-//! **Revisions.** The store has one number, the revision, for all of its keys.
-//! 1. A commit that changes a key has a revision above those of all commits before it, and all its
-//!    changes share it. A put is a change even if the value is the same; the removal of an absent
-//!    key is none. What changes no key (such a removal, a commit of guards alone, a grant, a
-//!    renewal, the end of a lease without keys) uses up no revision. Revisions may have gaps.
+//! **Revisions.** The store has a single counter, the revision, for all of its keys.
+//! 1. A commit that changes a key has a higher revision than all earlier commits, and all its changes share that
+//!    revision. A put is a change even if the value is the same; deleting an absent key is not. An operation that
+//!    changes no key does not consume a revision: such a deletion, a commit with only guards, a grant, a renewal, or
+//!    the end of a lease without keys. Revisions may have gaps.
 //!
 //! **Commits.**
-//! 2. A commit happens whole or not at all, as of one moment between the call and its answer. It is
-//!    judged in this order, and changes nothing unless it passes: malformed ([`Txn::complaint`];
-//!    `Unavailable`), the first guard that fails (`Refused`), an operation that ties a key to a
-//!    lease which does not exist (`Unavailable`). `Refused` and a `Done` without changes are as
-//!    current as a read.
-//! 3. The three answers are kept apart: `Done` and `Refused` are known to be so; `Unavailable` has
-//!    not happened and never will; anything else is [`Committed::Unknown`]. Engines do not guess,
-//!    and do not repeat a commit whose answer is missing: the caller reads, and decides.
+//! 2. A commit is atomic, and takes effect at one instant between the request and its response. It changes nothing
+//!    unless it passes three checks, in this order: it is well-formed ([`Txn::complaint`]; otherwise `Unavailable`),
+//!    every guard holds (otherwise `Refused`, with the first guard that fails), and every lease that it uses exists
+//!    (otherwise `Unavailable`). `Refused`, and `Done` without changes, are as current as a read.
+//! 3. There are three kinds of result. `Done` and `Refused` are definite. `Unavailable` means that the commit has not
+//!    been applied and never will be. Anything else is [`Committed::Unknown`]. Engines never guess, and never retry a
+//!    commit whose response is missing: the caller reads the store and decides.
 //!
 //! **Reads.**
-//! 4. A read is of one revision, which is not older than any commit, renewal or read answered
-//!    before it began, through any handle to the store. Each entry comes once, in the order of the
-//!    keys' bytes, though prefixes overlap. The empty prefix covers all keys; no prefix, none.
+//! 4. A read returns the data at a single revision. That revision is no older than any commit, renewal or read that
+//!    completed before the read started, through any handle to the store. Each entry is returned once, in byte order of
+//!    the keys, even if prefixes overlap. The empty prefix matches all keys, and an empty list of prefixes matches
+//!    none.
 //!
 //! **Watches.**
-//! 5. A watch from a revision tells every later change of its prefixes once, in order of their
-//!    revisions. A watch without a start, from a revision whose successors are forgotten, or from
-//!    one that the store never reached says [`Change::Begin`] and lists first. There is no silent
-//!    gap. The list, too, is as current as a read.
-//! 6. Outside of a list a batch holds whole revisions, and its last word is how far all is told
-//!    ([`Change::At`], or the list's [`Change::Ready`]). That word is where a next watch goes on; a
-//!    `Put` is not. Within one revision the order means nothing. A reader who is at rest while
-//!    others commit hears `At` at least every [`PROGRESS_INTERVAL`].
-//! 7. A watch may end at any time (its server goes, or its reader is too slow for a bounded queue):
-//!    it yields `None`, after whole batches. It never blocks commits, nor other watches.
+//! 5. A watch from a revision delivers every later change under its prefixes exactly once, in revision order. It starts
+//!    with [`Change::Begin`] and a full listing instead if it has no start revision, if the history after that revision
+//!    has been discarded, or if the store never reached that revision. Changes are never skipped silently. The listing
+//!    is as current as a read.
+//! 6. Outside a listing, a batch contains complete revisions and ends with a progress marker ([`Change::At`], or the
+//!    listing's [`Change::Ready`]). A new watch can resume from that marker, but not from a `Put`. The order of changes
+//!    within a revision is unspecified. While commits change other keys, an idle watch receives `At` at least every
+//!    [`PROGRESS_INTERVAL`].
+//! 7. A watch may close at any time, for example because its server shuts down or its reader is too slow for the
+//!    bounded queue. It then yields `None`, and never a partial batch. A watch never blocks commits or other watches.
 //!
 //! **Leases.**
-//! 8. A lease ends only by a commit, its revoke or its expiry, and the keys tied to it go in that
-//!    one commit. From then on it is `Gone` for good: nothing can be tied to it, and its id (ids
-//!    only rise) is never given again. A put decides anew what its key is tied to: to the lease it
-//!    names, or to none.
-//! 9. A lease lives at least its time to live after the store *received* the last renewal that it
-//!    answered with `Alive` (or the grant). It may live longer: after an outage or a change of
-//!    leader it has its full time again. Nobody may count on its being shorter. No reader's clock
-//!    is asked, and no wall clock: a server that measures counts steady time, and only its own
-//!    measurement entitles it to propose the expiry.
-//! 10. A renewal is answered only by who can prove to hold the leases' time at a moment after its
-//!     receipt. `Alive` carries a revision that was committed when the answer was made, not older
-//!     than any commit acknowledged before the renewal began: a watch that does not reach it soon
-//!     is stalled.
+//! 8. A lease ends only through a commit, either a revoke or an expiry, and its keys are deleted in that same commit.
+//!    From then on it is permanently `Gone`: no key can be attached to it, and its ID is never reused (IDs only
+//!    increase). Each put replaces the key's lease with the one that it names, or with none.
+//! 9. A lease lasts at least one TTL after the store *received* the grant, or the last renewal to which it responded
+//!    with `Alive`. It may last longer: after an outage or a leader change it has a full TTL again. Callers must not
+//!    rely on a lease expiring promptly. Expiry uses neither a client's clock nor a wall clock. A server measures with
+//!    a monotonic clock, and may propose an expiry only on the basis of its own measurement.
+//! 10. A server responds to a renewal only if it can prove that it was responsible for lease deadlines at some time
+//!     after receiving it. `Alive` carries a revision that was committed at the time of the response, and that is no
+//!     older than any commit acknowledged before the renewal started. A watch that does not reach that revision soon is
+//!     stalled.
 //!
-//! Engines differ in speed, in how much history they keep, in how soon after its time a lease
-//! ends, and in nothing else that a caller can see.
+//! Engines differ only in speed, in how much history they keep, and in how soon after its deadline a lease expires.
 //!
 //! # Writing an engine
 //!
-//! A [`Store`] is six verbs. [`state::StoreState`] is all of their meaning without time, network and
-//! disk: an engine that replicates or logs [`state::Command`]s has promises 1, 2, 8 from it, and
-//! from [`feed::WatchHub`] its watches (5 to 7). Left to the engine is what those cannot know: that an
-//! answer is current (4, 10), when a lease's time is over (9), and what became of a command whose
-//! answer is missing (3). An engine over another database needs neither, only the promises.
+//! A [`Store`] has six operations. [`state::StoreState`] implements their semantics, without time, network or disk. An
+//! engine that replicates or logs [`state::Command`]s gets guarantees 1, 2 and 8 from it, and gets its watches (5 to 7)
+//! from [`feed::WatchHub`]. The engine itself must ensure that responses are current (4, 10), decide when a lease
+//! expires (9), and report the outcome of a command whose response is missing (3). An engine built on another database
+//! needs neither type, and only has to meet the guarantees.
 //!
-//! Judge it with [`contract!`](crate::contract!), which makes a test of each promise; the engine
-//! brings a [`contract::Bench`].
+//! To test an engine, implement [`contract::Bench`] and invoke [`contract!`](crate::contract!), which generates a test
+//! for each guarantee.
 
 use std::time::Duration;
 
@@ -90,50 +87,51 @@ pub use lease::{LeaseId, Renewal};
 pub use timeout::TimeoutScale;
 pub use txn::{Committed, Guard, KEY_MAX, Op, TXN_BYTES_MAX, TXN_GUARDS_MAX, TXN_OPS_MAX, Txn, Unavailable, VALUE_MAX};
 
-/// The longest interval at which an engine reports the latest revision to an idle watch. Each engine sets its timer from
-/// this. A reader may treat a watch as stalled when it is several intervals behind the response to a renewal.
+/// Maximum interval at which an engine reports the latest revision to an idle watch. Each engine sets its timer from
+/// this value. A reader may treat a watch as stalled if, after several intervals, it is still behind the revision
+/// returned by a renewal.
 pub const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
-/// What an engine is to its users. Object-safe: an engine travels as `Arc<dyn Store>`.
+/// The interface of a store engine. It is object-safe, and is normally used as `Arc<dyn Store>`.
 ///
-/// `Unavailable` always means that the call did nothing, but for [`Store::grant`]; it may be
-/// repeated. Dropping a future is allowed: of a read or a watch nothing remains, of the other verbs
-/// it is unknown whether they happened.
+/// `Unavailable` means that the call had no effect and may be retried; [`Store::grant`] is the only exception. Any
+/// future may be dropped. A dropped read or watch leaves nothing behind, and for the other operations the outcome is
+/// unknown.
 pub trait Store: Send + Sync + 'static {
-    /// All entries whose key starts with one of the prefixes, as of now. A full key is its own
-    /// prefix (and may be that of others).
+    /// Returns all current entries whose key starts with one of the prefixes. A full key also acts as a prefix, and so
+    /// may match longer keys.
     fn read(&self, prefixes: Vec<Key>) -> BoxFuture<'_, Result<Snapshot, Unavailable>>;
 
-    /// Judges a transaction and, if it passes, applies it.
+    /// Checks a transaction, and applies it if all checks pass.
     fn commit(&self, txn: Txn) -> BoxFuture<'_, Committed>;
 
-    /// Watches prefixes. `from` is the last revision up to which everything was seen
-    /// ([`Change::At`] or [`Change::Ready`]): with it the watch goes on after it, without it the
-    /// watch begins with a list.
+    /// Opens a watch on the prefixes. `from` is the revision of the last [`Change::At`] or [`Change::Ready`] that the
+    /// caller saw. If it is given, the watch resumes after that revision; otherwise the watch starts with a full
+    /// listing.
     fn watch(&self, prefixes: Vec<Key>, from: Option<Revision>) -> BoxFuture<'_, Result<Box<dyn Watch>, Unavailable>>;
 
-    /// Opens a lease. An error means that it may exist, without keys, and will end by itself.
+    /// Creates a lease. After an error the lease may exist anyway, but it has no keys and will expire.
     fn grant(&self, ttl: Duration) -> BoxFuture<'_, Result<LeaseId, Unavailable>>;
 
-    /// Renews a lease. The caller must have noted the time *before* calling: its own count starts
-    /// at the send, the store's at the receipt. After an error the lease may have been renewed;
-    /// the caller must count as if it had not.
+    /// Renews a lease. The caller must record the time *before* calling, because it measures the lease from the send
+    /// while the store measures from the receipt. After an error the lease may have been renewed, but the caller must
+    /// assume that it was not.
     fn keep_alive(&self, lease: LeaseId) -> BoxFuture<'_, Result<Renewal, Unavailable>>;
 
-    /// Ends a lease now, and with it its keys, in one commit. A lease that is gone is no error;
-    /// the answer is then the revision there is.
+    /// Ends a lease immediately and deletes its keys, in one commit. Revoking a lease that has already ended succeeds
+    /// and returns the current revision.
     fn revoke(&self, lease: LeaseId) -> BoxFuture<'_, Committed>;
 
-    /// How long to wait for a request that gets `default` with default settings. Engines keep this implementation; a node
-    /// overrides it to follow its settings (see [`TimeoutScale`]).
+    /// Returns the timeout to use for a request whose timeout is `default` under default settings. Engines keep this
+    /// implementation; a node overrides it to apply its own settings (see [`TimeoutScale`]).
     fn scale_timeout(&self, default: Duration) -> Duration {
         default
     }
 }
 
-/// A running watch. Dropping it ends it.
+/// An open watch. Dropping it closes the watch.
 pub trait Watch: Send {
-    /// The next batch of changes, never empty; `None` when the watch is over, and from then on.
-    /// Dropping the future loses nothing.
+    /// Returns the next batch of changes, which is never empty. Once the watch has closed, always returns `None`. The
+    /// future is cancel-safe: dropping it loses no changes.
     fn next(&mut self) -> BoxFuture<'_, Option<Vec<Change>>>;
 }

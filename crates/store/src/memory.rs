@@ -1,7 +1,7 @@
-//! The engine to read first: the contract on one machine, in memory, stepped by hand.
+//! The reference engine: an in-memory store with a manually advanced clock. Read this engine first.
 //!
-//! It has no clock. Time passes when somebody calls [`Memory::advance`], so a test or a simulator
-//! decides when a lease ends. It can be told to misbehave in every way that the contract allows.
+//! Time passes only in [`Memory::advance`], so a test or simulator decides when a lease expires. The engine can inject
+//! every fault that the contract allows.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -22,16 +22,17 @@ use crate::{
 #[derive(Clone, Default)]
 pub struct Memory(Arc<Mutex<Inner>>);
 
-/// What can befall a commit (a revoke is one, too).
+/// A fault to inject into a commit or a revoke.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum InjectedFault {
-    /// It is turned away: answered [`Committed::Unavailable`], and does not happen.
+    /// The commit is rejected: it returns [`Committed::Unavailable`] and is not applied.
     Turned,
-    /// It gets lost on the way there: answered [`Committed::Unknown`], and does not happen.
+    /// The request is lost: the commit returns [`Committed::Unknown`] and is not applied.
     LostRequest,
-    /// Its answer gets lost: answered [`Committed::Unknown`], and happens.
+    /// The response is lost: the commit returns [`Committed::Unknown`] but is applied.
     LostAnswer,
-    /// It is held up: answered [`Committed::Unknown`], and happens at the next [`Memory::advance`].
+    /// The request is delayed: the commit returns [`Committed::Unknown`] and is applied at the next
+    /// [`Memory::advance`].
     Late,
 }
 
@@ -39,7 +40,7 @@ pub enum InjectedFault {
 struct Inner {
     state: StoreState,
     hub: WatchHub,
-    /// How much time was handed in so far.
+    /// The simulated clock: the total time passed to `advance` so far.
     now: Duration,
     deadlines: BTreeMap<LeaseId, Duration>,
     faults: VecDeque<InjectedFault>,
@@ -48,65 +49,65 @@ struct Inner {
 }
 
 impl Memory {
-    /// An empty store at revision zero.
+    /// Creates an empty store at revision zero.
     pub fn new() -> Memory {
         Memory::default()
     }
 
-    /// Lets time pass: what was late happens, leases whose time is over end (the earliest first),
-    /// and watches are told how far the store has come. In an outage no lease ends.
+    /// Advances the clock. Applies delayed commits, expires leases in deadline order, and sends the latest revision to
+    /// watches. No lease expires during an outage.
     pub fn advance(&self, time: Duration) {
         self.inner().advance(time);
     }
 
-    /// How much time has been handed in.
+    /// Returns the total time by which the clock has been advanced.
     pub fn now(&self) -> Duration {
         self.inner().now
     }
 
-    /// Lets something befall the next commit. Several calls befall as many commits, in order.
+    /// Injects a fault into the next commit. Repeated calls affect successive commits, in order.
     pub fn fail_next(&self, fault: InjectedFault) {
         self.inner().faults.push_back(fault);
     }
 
-    /// Begins or ends an outage. Within it every call is unavailable and all watches are over.
-    /// After it every lease has its full time to live again, as after a change of leader.
+    /// Starts or ends an outage. An outage closes all watches, and makes every call fail as unavailable. Afterwards
+    /// every lease has a full TTL again, as after a leader change.
     pub fn outage(&self, down: bool) {
         self.inner().outage(down);
     }
 
-    /// Goes on with a backup, as [`StoreState::restore`] makes it fit to be used. Every watch is over.
+    /// Replaces the state with a backup, prepared by [`StoreState::restore`], and closes all watches.
     pub fn restore(&self, mut backup: StoreState, clock: u64) {
         backup.restore(clock);
         self.inner().restore(backup);
     }
 
-    /// Forgets the history: a watch from before now begins with a list.
+    /// Discards the change history, so that a watch from an earlier revision starts with a full listing.
     pub fn compact(&self) {
         self.inner().state.forget_history();
     }
 
-    /// Ends every watch, as when a server goes.
+    /// Closes every watch, as if the server had shut down.
     pub fn cut_watches(&self) {
         self.inner().hub.cut();
     }
 
-    /// Makes every open watch stalled: it stays open and hears nothing more.
+    /// Stalls every open watch: it stays open but receives nothing more.
     pub fn stall_watches(&self) {
         self.inner().hub.stall();
     }
 
-    /// The last revision, without asking the store (it answers in an outage, too).
+    /// Returns the latest revision directly from the state. This also works during an outage.
     pub fn revision(&self) -> Revision {
         self.inner().state.revision()
     }
 
-    /// A copy of the whole state, for a look from outside.
+    /// Returns a copy of the complete state, for inspection.
     pub fn state(&self) -> StoreState {
         self.inner().state.clone()
     }
 
-    /// Nothing that holds the lock can panic half-way, so a poisoned one is as good as any.
+    /// Locks the store. Poisoning is ignored, because no code can panic partway through an update.
     fn inner(&self) -> MutexGuard<'_, Inner> {
         self.0.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
@@ -132,19 +133,19 @@ impl Inner {
         let Some(fault) = self.faults.pop_front() else { return self.apply(command).committed() };
         match fault {
             InjectedFault::Turned => {
-                return Committed::Unavailable(Unavailable { why: "turned away, as told to".into() });
+                return Committed::Unavailable(Unavailable { why: "commit rejected by an injected fault".into() });
             }
             InjectedFault::LostRequest => (),
             InjectedFault::LostAnswer => drop(self.apply(command)),
             InjectedFault::Late => self.late.push(command),
         }
-        Committed::Unknown(format!("no answer, as told to ({fault:?})"))
+        Committed::Unknown(format!("no response because of an injected fault ({fault:?})"))
     }
 
     fn grant(&mut self, ttl: Duration) -> Result<LeaseId, Unavailable> {
         self.check()?;
         let granted = self.apply(Command::grant(ttl)).granted();
-        let lease = granted.ok_or_else(|| Unavailable { why: "no lease came back".into() })?;
+        let lease = granted.ok_or_else(|| Unavailable { why: "the grant did not return a lease".into() })?;
         self.extend(lease);
         Ok(lease)
     }
@@ -155,7 +156,7 @@ impl Inner {
         Ok(if self.extend(lease) { Renewal::Alive { committed } } else { Renewal::Gone })
     }
 
-    /// The lease lives its full time from now on. Whether there is such a lease.
+    /// Gives a lease a full TTL from now. Returns whether the lease exists.
     fn extend(&mut self, lease: LeaseId) -> bool {
         let Some(ttl) = self.state.ttl(lease) else { return false };
         self.deadlines.insert(lease, self.now.saturating_add(ttl));
@@ -237,9 +238,9 @@ mod tests {
 
     const TTL: Duration = Duration::from_secs(5);
 
-    /// The memory engine never waits, but for a watch.
+    /// Polls a future once. The memory engine never waits, except in a watch.
     fn now<T>(future: BoxFuture<'_, T>) -> T {
-        future.now_or_never().expect("the memory engine answers at once")
+        future.now_or_never().expect("the memory engine responds immediately")
     }
 
     fn put(memory: &Memory, key: &str) -> Committed {

@@ -1,12 +1,11 @@
-//! Which keys a reader asked for.
+//! The set of key prefixes that a read or watch covers.
 
 use std::{collections::BTreeMap, ops::Bound};
 
 use crate::{Entry, Key};
 
-/// A set of key prefixes, sorted and without one that another covers, so that walking them in
-/// order visits every key once and in key order. The empty prefix covers every key; no prefix at
-/// all covers none.
+/// A sorted set of key prefixes, none of which covers another. Scanning them in order therefore visits every matching
+/// key once, in key order. The empty prefix covers every key, and an empty set covers none.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Prefixes(Vec<Key>);
 
@@ -18,20 +17,20 @@ impl Prefixes {
         Prefixes(given)
     }
 
-    /// The prefix that covers every key.
+    /// Returns the set that covers every key.
     pub fn all() -> Prefixes {
         Prefixes(vec!["".into()])
     }
 
     /// Whether some prefix covers the key.
     pub fn cover(&self, key: &str) -> bool {
-        // Everything between a prefix of the key and the key starts with that prefix, and none of
-        // ours starts with another: only the last one not above the key can match.
+        // Only the last prefix that sorts at or before the key can match. Every string between a matching prefix and
+        // the key starts with that prefix, and no prefix in this set starts with another.
         let above = self.0.partition_point(|prefix| &**prefix <= key);
         above > 0 && key.starts_with(&*self.0[above - 1])
     }
 
-    /// The entries under the prefixes, in key order.
+    /// Returns the entries under the prefixes, in key order.
     pub fn select<'a>(&'a self, entries: &'a BTreeMap<Key, Entry>) -> impl Iterator<Item = &'a Entry> {
         self.0.iter().flat_map(|prefix| {
             entries
@@ -41,7 +40,7 @@ impl Prefixes {
         })
     }
 
-    /// The prefixes, sorted.
+    /// Returns the prefixes in sorted order.
     pub fn iter(&self) -> impl Iterator<Item = &Key> {
         self.0.iter()
     }

@@ -1,9 +1,9 @@
-//! The store as a pure machine: the same commands in the same order give the same state and the
-//! same replies, on every replica. It asks no clock, rolls no dice and waits for nothing.
+//! The store as a deterministic state machine: the same commands in the same order produce the same state and replies
+//! on every replica. It uses no clock or RNG, and never waits.
 //!
-//! The memory engine drives it under a lock; a replicated engine drives one on each replica with
-//! the commands of its log. Lease *time* is not here: an engine measures it and proposes
-//! [`Command::Revoke`]. What is here is only which leases exist and what is tied to them.
+//! The memory engine drives it under a lock. A replicated engine drives one copy per replica with the commands from its
+//! log. The state records only which leases exist and which keys are attached to them. Lease *deadlines* belong to the
+//! engine, which measures them and proposes [`Command::Revoke`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,46 +18,46 @@ use crate::{
     prefixes::Prefixes,
 };
 
-/// No store makes more commits in a second, nor gives more leases or ids out. A restored backup goes on
-/// from so many for each second of the wall clock, and JSON still tells revisions apart for centuries.
+/// Upper bound on the revisions, leases or IDs that any store issues per second. A restored backup continues from this
+/// value times the Unix time in seconds. Revisions still stay exact as JSON numbers for centuries.
 pub const RESTORE_PACE: u64 = 1_000_000;
 
-/// All that can happen to the state.
+/// A command that changes the state.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Command {
-    /// A transaction; answered by [`Reply::Committed`].
+    /// Commits a transaction. The reply is [`Reply::Committed`].
     Txn(Txn),
-    /// Opens a lease; answered by [`Reply::Granted`].
+    /// Creates a lease. The reply is [`Reply::Granted`].
     Grant {
-        /// How long it lives without being kept alive, in milliseconds.
+        /// The lease's TTL in milliseconds.
         ttl_ms: u64,
     },
-    /// Ends a lease and its keys in one commit; answered by [`Reply::Committed`]. Expiry is this
-    /// same command: the engine decides who may propose it.
+    /// Ends a lease and deletes its keys in one commit. The reply is [`Reply::Committed`]. Expiry uses the same
+    /// command; the engine decides which server may propose it.
     Revoke(LeaseId),
-    /// Takes a number that was never given out before; answered by [`Reply::Id`].
+    /// Allocates a number that has never been issued before. The reply is [`Reply::Id`].
     AllocateId,
 }
 
-/// The answer to a [`Command`].
+/// The reply to a [`Command`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Reply {
-    /// To a transaction or a revoke. Never [`Committed::Unknown`]: the state knows.
+    /// The result of a transaction or a revoke. It is never [`Committed::Unknown`].
     Committed(Committed),
-    /// To a grant: the new lease.
+    /// The ID of a newly granted lease.
     Granted(LeaseId),
-    /// To an allocation: the number, from 1 upward.
+    /// A newly allocated number. Numbers start at 1.
     Id(u64),
 }
 
-/// A lease as the state knows it: its terms and its keys, not its time.
+/// A lease's TTL and attached keys. Its deadline is not part of the state.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Lease {
     ttl_ms: u64,
     keys: BTreeSet<Key>,
 }
 
-/// Keys, leases, the revision, and the last changes. Serialisable whole, as a snapshot.
+/// The complete state of a store: keys, leases, revision and recent changes. It can be serialised as a snapshot.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct StoreState {
     revision: Revision,
@@ -70,13 +70,13 @@ pub struct StoreState {
 }
 
 impl StoreState {
-    /// An empty store at revision zero.
+    /// Creates an empty store at revision zero.
     pub fn new() -> StoreState {
         StoreState::default()
     }
 
-    /// Applies one command. Only a commit that changes keys raises the revision; the changes it
-    /// made are then found by [`StoreState::changes_since`].
+    /// Applies one command. The revision increases only if keys change, and [`StoreState::changes_since`] then returns
+    /// those changes.
     pub fn apply(&mut self, command: Command) -> Reply {
         match command {
             Command::Txn(txn) => Reply::Committed(self.commit(txn)),
@@ -86,51 +86,49 @@ impl StoreState {
         }
     }
 
-    /// The revision of the last commit that changed a key.
+    /// Returns the revision of the last commit that changed a key.
     pub fn revision(&self) -> Revision {
         self.revision
     }
 
-    /// The entry under a key.
+    /// Returns the entry with this key.
     pub fn get(&self, key: &str) -> Option<&Entry> {
         self.entries.get(key)
     }
 
-    /// How many keys there are.
+    /// Returns the number of keys.
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// Whether there is no key.
+    /// Whether the store has no keys.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    /// Every entry under the prefixes, in key order, at the current revision.
+    /// Returns every entry under the prefixes, in key order, at the current revision.
     pub fn read(&self, prefixes: &Prefixes) -> Snapshot {
         Snapshot { at: self.revision, entries: prefixes.select(&self.entries).cloned().collect() }
     }
 
-    /// Every change ([`Change::Put`] and [`Change::Gone`] only) after `since` under the prefixes,
-    /// in order. `None` when that history is unknown here: forgotten, or of a revision that this
-    /// state has not reached.
+    /// Returns every change ([`Change::Put`] and [`Change::Gone`] only) after `since` under the prefixes, in order.
+    /// Returns `None` if that history has been discarded, or if this state has not reached `since`.
     pub fn changes_since(&self, since: Revision, prefixes: &Prefixes) -> Option<Vec<Change>> {
         if since > self.revision { None } else { self.history.since(since, prefixes) }
     }
 
-    /// Forgets all history: watches from before now will begin with a list. No other answer
-    /// changes, so replicas may do it each at their own time.
+    /// Discards the change history, so that watches from earlier revisions start with a full listing. This affects no
+    /// other result, so replicas may do it independently.
     pub fn forget_history(&mut self) {
         self.history.forget(self.revision);
     }
 
-    /// Makes a backup fit to be used again. What happened since it was taken is gone from here, but not
-    /// from the memory of those who saw it: so every lease is over, and no revision, lease or id is
-    /// given out that may have been given out then, nor after an earlier restore of the same backup.
-    /// Watches begin with a list.
+    /// Prepares a backup for use. Clients may still remember changes made after the backup was taken. This method
+    /// therefore ends every lease, and skips past all revisions, lease IDs and allocated IDs that may have been issued
+    /// since, including after an earlier restore of the same backup. Watches start with a full listing.
     ///
-    /// `clock` is the wall clock of the restore, in Unix seconds. It is the one number that rises over
-    /// restores, which nothing in a backup can count.
+    /// `clock` is the wall-clock time of the restore, in Unix seconds. It is needed because nothing in a backup
+    /// increases from one restore to the next.
     pub fn restore(&mut self, clock: u64) {
         let beyond = |last: u64| clock.saturating_mul(RESTORE_PACE).max(last + RESTORE_PACE);
         self.revision.0 = beyond(self.revision.0);
@@ -143,31 +141,31 @@ impl StoreState {
         self.forget_history();
     }
 
-    /// The least clock with which a [restore](StoreState::restore) of any older copy gives out nothing that was given out
-    /// here.
+    /// Returns the smallest `clock` with which a [restore](StoreState::restore) of any older copy reissues no revision
+    /// or ID that this state has issued.
     pub fn least_clock(&self) -> u64 {
         self.revision.0.max(self.last_lease).max(self.last_id) / RESTORE_PACE + 1
     }
 
-    /// The time to live of a lease; `None` when there is no such lease.
+    /// Returns the TTL of a lease, or `None` if the lease does not exist.
     pub fn ttl(&self, lease: LeaseId) -> Option<Duration> {
         self.leases.get(&lease).map(Lease::ttl)
     }
 
-    /// All leases, in order of their ids.
+    /// Returns all leases, ordered by ID.
     pub fn leases(&self) -> impl Iterator<Item = (LeaseId, &Lease)> {
         self.leases.iter().map(|(id, lease)| (*id, lease))
     }
 
-    /// After how long no holder counts on a lease any more: `usual`, unless one here is longer. That gets a fiftieth
-    /// more, for a holder's slower clock.
+    /// Returns how long to wait until no holder can still rely on a lease. This is `usual`, unless a lease has a longer
+    /// TTL. In that case it is that TTL plus 2 %, to allow for a holder with a slow clock.
     pub fn silence(&self, usual: Duration) -> Duration {
         let longest = self.leases.values().map(|lease| Duration::from_millis(lease.ttl_ms)).max();
         longest.filter(|ttl| *ttl > usual).map_or(usual, |ttl| ttl + ttl / 50)
     }
 
-    /// A 64-bit digest of everything but the history, for comparing replicas: equal states have
-    /// equal digests on every machine and in every build. It reads every value: O(size).
+    /// Returns a 64-bit digest of everything except the history, for comparing replicas. Equal states have equal
+    /// digests on every machine and in every build. The cost is linear in the size of the state.
     pub fn digest(&self) -> u64 {
         let mut digest = Digest::default();
         digest.numbers([self.revision.0, self.last_lease, self.last_id, self.entries.len() as u64]);
@@ -176,7 +174,7 @@ impl StoreState {
             digest.bytes(&entry.value);
             digest.numbers([entry.created.0, entry.modified.0, entry.lease.map_or(0, |lease| lease.0)]);
         }
-        // A lease's keys follow from the entries.
+        // A lease's keys need not be hashed, because the entries determine them.
         for (id, lease) in &self.leases {
             digest.numbers([id.0, lease.ttl_ms]);
         }
@@ -204,7 +202,7 @@ impl StoreState {
         txn.ops.iter().filter_map(Op::lease).find(|lease| !self.leases.contains_key(lease))
     }
 
-    /// Does all of it under one new revision; none is used up when nothing changes.
+    /// Applies the operations under one new revision. If nothing changes, no revision is consumed.
     fn write(&mut self, ops: impl IntoIterator<Item = Op>) -> Revision {
         let at = Revision(self.revision.0 + 1);
         let changes: Vec<Change> = ops.into_iter().filter_map(|op| self.write_one(op, at)).collect();
@@ -251,7 +249,7 @@ impl StoreState {
         id
     }
 
-    /// A lease that is gone, or had no keys, changes nothing.
+    /// Ends a lease and deletes its keys. The revision is unchanged if the lease does not exist or has no keys.
     fn end_lease(&mut self, id: LeaseId) -> Revision {
         let keys = self.leases.remove(&id).map(|lease| lease.keys).unwrap_or_default();
         self.write(keys.into_iter().map(Op::Delete))
@@ -262,7 +260,7 @@ impl StoreState {
         self.last_id
     }
 
-    /// Two indexes, one truth: a key is listed under a lease exactly if its entry names the lease.
+    /// In tests, asserts that a lease lists a key if and only if the key's entry names that lease.
     #[track_caller]
     fn check(&self) {
         if cfg!(test) {
@@ -276,15 +274,16 @@ impl StoreState {
 }
 
 impl Reply {
-    /// The answer to a commit. Any other answer is somebody else's, so this one was lost.
+    /// Interprets this as the reply to a commit. Any other kind of reply belongs to a different command, so the
+    /// commit's outcome is unknown.
     pub fn committed(self) -> Committed {
         match self {
             Reply::Committed(committed) => committed,
-            other => Committed::Unknown(format!("the answer was not that of a commit: {other}")),
+            other => Committed::Unknown(format!("expected the result of a commit, but received: {other}")),
         }
     }
 
-    /// The lease granted, if this is the answer to a grant.
+    /// Returns the new lease's ID, if this is the reply to a grant.
     pub fn granted(self) -> Option<LeaseId> {
         match self {
             Reply::Granted(lease) => Some(lease),
@@ -294,20 +293,20 @@ impl Reply {
 }
 
 impl Lease {
-    /// How long it lives without being kept alive.
+    /// Returns how long the lease lasts without a renewal.
     pub fn ttl(&self) -> Duration {
         Duration::from_millis(self.ttl_ms)
     }
 
-    /// The keys that go with it.
+    /// Returns the keys that are attached to the lease.
     pub fn keys(&self) -> impl Iterator<Item = &Key> {
         self.keys.iter()
     }
 }
 
 impl Command {
-    /// The command that opens a lease. Parts of a millisecond are rounded up, because a lease may
-    /// live longer than asked, not shorter.
+    /// Returns the command that creates a lease. The TTL is rounded up to whole milliseconds, because a lease may last
+    /// longer than requested but never shorter.
     pub fn grant(ttl: Duration) -> Command {
         let ttl_ms = ttl.as_nanos().div_ceil(1_000_000);
         Command::Grant { ttl_ms: u64::try_from(ttl_ms).unwrap_or(u64::MAX) }
@@ -320,7 +319,7 @@ impl fmt::Display for Command {
             Command::Txn(txn) => write!(f, "txn of {} guards and {} operations", txn.guards.len(), txn.ops.len()),
             Command::Grant { ttl_ms } => write!(f, "grant for {ttl_ms} ms"),
             Command::Revoke(lease) => write!(f, "revoke {lease}"),
-            Command::AllocateId => f.write_str("allocate an id"),
+            Command::AllocateId => f.write_str("allocate an ID"),
         }
     }
 }
@@ -330,13 +329,13 @@ impl fmt::Display for Reply {
         match self {
             Reply::Committed(committed) => write!(f, "{committed}"),
             Reply::Granted(lease) => write!(f, "granted {lease}"),
-            Reply::Id(id) => write!(f, "id {id}"),
+            Reply::Id(id) => write!(f, "ID {id}"),
         }
     }
 }
 
-/// FNV-1a over 64 bits: spelled out here because the standard hashers may change between builds,
-/// and replicas of different builds must agree.
+/// The 64-bit FNV-1a hash. It is implemented here because the standard hashers may change between builds, and replicas
+/// on different builds must agree.
 struct Digest(u64);
 
 impl Default for Digest {
@@ -346,7 +345,7 @@ impl Default for Digest {
 }
 
 impl Digest {
-    /// The length goes first, so that no two sequences of pieces read alike.
+    /// Hashes a byte string, prefixed with its length so that different splits of the same bytes hash differently.
     fn bytes(&mut self, bytes: &[u8]) {
         self.numbers([bytes.len() as u64]);
         bytes.iter().for_each(|byte| self.byte(*byte));
@@ -361,7 +360,8 @@ impl Digest {
     }
 }
 
-/// An entry knows its key, so a snapshot holds each key once.
+/// Serialises the entry map as a sequence of entries. Each entry contains its key, so a snapshot stores each key only
+/// once.
 mod by_key {
     use std::collections::BTreeMap;
 
@@ -466,7 +466,7 @@ mod tests {
         let (once, twice) = (put(&mut backup, "new", "1", None), put(&mut again, "new", "1", None));
         assert_ne!(once, twice, "two restores of one backup");
         assert_eq!((backup.ttl(before), backup.get("tied"), backup.get("kept").is_some()), (None, None, true));
-        assert!(backup.revision() > since.0, "a reader that watched from {} hears a list", since.0.0);
+        assert!(backup.revision() > since.0, "a watch from {} starts with a listing", since.0.0);
         assert_eq!(backup.changes_since(since.0, &Prefixes::all()), None);
         assert!(granted(&mut backup) > since.1);
         assert_ne!(backup.apply(Command::AllocateId), since.2);

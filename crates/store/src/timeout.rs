@@ -1,4 +1,4 @@
-//! Timeouts that follow the configured RPC timeout.
+//! Timeouts that scale with the configured RPC timeout.
 
 use std::time::Duration;
 
@@ -10,17 +10,17 @@ const DEFAULT_RPC_TIMEOUT: Duration = Duration::from_millis(800);
 pub struct TimeoutScale(Duration);
 
 impl TimeoutScale {
-    /// The scale for a node whose requests to the store may take `rpc_timeout`.
+    /// Creates the scale for a node whose store requests time out after `rpc_timeout`.
     pub fn new(rpc_timeout: Duration) -> TimeoutScale {
         TimeoutScale(rpc_timeout.max(DEFAULT_RPC_TIMEOUT))
     }
 
-    /// The timeout of a single request.
+    /// Returns the timeout of a single request.
     pub fn rpc_timeout(self) -> Duration {
         self.0
     }
 
-    /// The timeout to use in place of `default`.
+    /// Returns the timeout to use in place of `default`.
     pub fn apply(self, default: Duration) -> Duration {
         let nanos = default.as_nanos() * self.0.as_nanos() / DEFAULT_RPC_TIMEOUT.as_nanos();
         Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))

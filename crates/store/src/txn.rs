@@ -1,4 +1,4 @@
-//! Commits: preconditions and writes as data, and the answers to "did it happen?".
+//! Transactions: their preconditions (guards), their writes, and their results.
 
 use std::fmt;
 
@@ -6,74 +6,76 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Entry, Key, LeaseId, Revision, Value};
 
-/// The longest key, in bytes.
+/// Maximum length of a key, in bytes.
 pub const KEY_MAX: usize = 512;
-/// The largest value, in bytes.
+/// Maximum size of a value, in bytes.
 pub const VALUE_MAX: usize = 512 * 1024;
-/// The most operations in one commit (etcd's default limit, kept by every engine alike).
+/// Maximum number of operations in one commit. This is etcd's default limit, and every engine enforces it.
 pub const TXN_OPS_MAX: usize = 128;
-/// The most guards in one commit.
+/// Maximum number of guards in one commit.
 pub const TXN_GUARDS_MAX: usize = 256;
-/// The most bytes of keys and values in one commit (under etcd's default request limit).
+/// Maximum bytes of keys and values in one commit. This is below etcd's default request limit.
 pub const TXN_BYTES_MAX: usize = 1024 * 1024;
 
-/// A precondition, as data: an engine, a simulator and a log line read the same value. It is judged
-/// on what is there before the transaction's own operations.
+/// A precondition of a transaction. It is plain data, so engines, simulators and log lines all use the same value. It
+/// is evaluated against the state before the transaction's own operations.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Guard {
     /// The key does not exist.
     Absent(Key),
-    /// The key exists and was last written at that revision.
+    /// The key exists and was last written at this revision.
     Unchanged(Key, Revision),
-    /// The key exists and was created at that revision (however often written since).
+    /// The key exists and was created at this revision, regardless of later writes.
     CreatedAt(Key, Revision),
-    /// The key does not exist, or was created at another revision: that life of it is over.
+    /// The key does not exist, or was created at a different revision. The key created at this revision is gone.
     NotCreatedAt(Key, Revision),
 }
 
-/// A write.
+/// A write operation in a transaction.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Op {
-    /// Writes the key. With a lease, the key goes when the lease ends; a put without one unties it.
+    /// Writes the key. With a lease, the key is deleted when the lease ends. Without one, the key is detached from any
+    /// previous lease.
     Put(Key, Value, Option<LeaseId>),
-    /// Removes the key; removing an absent key is no change.
+    /// Deletes the key. Deleting an absent key is not a change.
     Delete(Key),
 }
 
-/// Preconditions and writes, applied together or not at all. A key may be written once per commit.
+/// A transaction: preconditions and writes that are applied atomically. It may write each key only once.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Txn {
-    /// All must hold.
+    /// The preconditions, all of which must hold.
     pub guards: Vec<Guard>,
-    /// All are applied.
+    /// The writes, which are all applied if the preconditions hold.
     pub ops: Vec<Op>,
 }
 
-/// "Did it happen?" has more than two answers.
+/// The outcome of a commit, which may be unknown.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[must_use]
 pub enum Committed {
-    /// Yes, at that revision. A commit that changed nothing reports the revision of the store as it
-    /// was judged.
+    /// The commit was applied at this revision. A commit that changed nothing reports the store's revision at the time
+    /// of the check.
     Done(Revision),
-    /// No: this guard, the first of those that failed. Nothing was changed.
+    /// The commit was rejected, and this is the first guard that failed. Nothing was changed.
     Refused(Guard),
-    /// No: it was malformed, or tied a key to a missing lease, or surely never reached the store.
-    /// Nothing was changed, and nothing will be.
+    /// The commit was malformed, used a lease that does not exist, or definitely never reached the store. Nothing was
+    /// changed, and nothing will be.
     Unavailable(Unavailable),
-    /// Nobody here knows. It may have happened, or may still happen; read before deciding.
+    /// The outcome is unknown. The commit may have been applied, or may still be. Read the store before deciding what
+    /// to do.
     Unknown(String),
 }
 
-/// The store cannot serve this now, and did nothing.
+/// An error indicating that the store cannot serve a request now, and that the request had no effect.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Unavailable {
-    /// Why, for people.
+    /// A human-readable description of the cause.
     pub why: String,
 }
 
 impl Txn {
-    /// A transaction without guards or operations.
+    /// Creates a transaction with no guards or operations.
     pub fn new() -> Txn {
         Txn::default()
     }
@@ -92,7 +94,7 @@ impl Txn {
         self
     }
 
-    /// Adds a put that is tied to a lease.
+    /// Adds a put that attaches the key to a lease.
     #[must_use]
     pub fn put_leased(mut self, key: impl Into<Key>, value: impl Into<Value>, lease: LeaseId) -> Txn {
         self.ops.push(Op::Put(key.into(), value.into(), Some(lease)));
@@ -106,32 +108,33 @@ impl Txn {
         self
     }
 
-    /// The bytes of all its keys and values.
+    /// Returns the total size of all keys and values in the transaction, in bytes.
     pub fn size(&self) -> usize {
         let guards: usize = self.guards.iter().map(|guard| guard.key().len()).sum();
         let values: usize = self.ops.iter().map(Op::size).sum();
         guards + values
     }
 
-    /// Whether the parts of both fit into one commit, for callers that put several together.
+    /// Whether this transaction and `more` together stay within the limits of one commit. For callers that batch
+    /// transactions.
     pub fn has_room_for(&self, more: &Txn) -> bool {
         self.ops.len() + more.ops.len() <= TXN_OPS_MAX
             && self.guards.len() + more.guards.len() <= TXN_GUARDS_MAX
             && self.size() + more.size() <= TXN_BYTES_MAX
     }
 
-    /// Says what makes the transaction malformed, if anything: too many parts, too long a key or
-    /// value, or a key written twice. Engines refuse such a one as [`Committed::Unavailable`].
+    /// Returns an error if the transaction is malformed: it exceeds a count or size limit, has an empty key, or writes
+    /// a key twice. Engines reject such a transaction with [`Committed::Unavailable`].
     pub fn complaint(&self) -> Option<Unavailable> {
         let complain = |why: String| Some(Unavailable { why });
         if self.ops.len() > TXN_OPS_MAX {
-            return complain(format!("{} operations in one commit; at most {TXN_OPS_MAX}", self.ops.len()));
+            return complain(format!("the commit has {} operations; the limit is {TXN_OPS_MAX}", self.ops.len()));
         }
         if self.guards.len() > TXN_GUARDS_MAX {
-            return complain(format!("{} guards in one commit; at most {TXN_GUARDS_MAX}", self.guards.len()));
+            return complain(format!("the commit has {} guards; the limit is {TXN_GUARDS_MAX}", self.guards.len()));
         }
         if self.size() > TXN_BYTES_MAX {
-            return complain(format!("{} bytes in one commit; at most {TXN_BYTES_MAX}", self.size()));
+            return complain(format!("the commit has {} bytes; the limit is {TXN_BYTES_MAX}", self.size()));
         }
         let mut keys: Vec<&str> = self.ops.iter().map(|op| op.key().as_ref()).collect();
         keys.sort_unstable();
@@ -140,12 +143,12 @@ impl Txn {
         }
         for op in &self.ops {
             if op.key().len() > KEY_MAX || op.key().is_empty() {
-                return complain(format!("a key of {} bytes; 1 to {KEY_MAX} are allowed", op.key().len()));
+                return complain(format!("a key has {} bytes; keys must have 1 to {KEY_MAX} bytes", op.key().len()));
             }
             if let Op::Put(key, value, _) = op
                 && value.len() > VALUE_MAX
             {
-                return complain(format!("{} bytes under {key}; at most {VALUE_MAX}", value.len()));
+                return complain(format!("cannot store {} bytes under {key}; the limit is {VALUE_MAX}", value.len()));
             }
         }
         None
@@ -153,14 +156,14 @@ impl Txn {
 }
 
 impl Op {
-    /// The key it writes.
+    /// Returns the key that the operation writes or deletes.
     pub fn key(&self) -> &Key {
         match self {
             Op::Put(key, ..) | Op::Delete(key) => key,
         }
     }
 
-    /// The bytes of its key and value.
+    /// Returns the size of the operation's key and value, in bytes.
     pub fn size(&self) -> usize {
         match self {
             Op::Put(key, value, _) => key.len() + value.len(),
@@ -168,7 +171,7 @@ impl Op {
         }
     }
 
-    /// The lease it ties the key to.
+    /// Returns the lease that the operation attaches its key to, if any.
     pub fn lease(&self) -> Option<LeaseId> {
         match self {
             Op::Put(_, _, lease) => *lease,
@@ -178,7 +181,7 @@ impl Op {
 }
 
 impl Guard {
-    /// The key it looks at.
+    /// Returns the key that the guard checks.
     pub fn key(&self) -> &Key {
         match self {
             Guard::Absent(key) | Guard::Unchanged(key, _) | Guard::CreatedAt(key, _) | Guard::NotCreatedAt(key, _) => {
@@ -187,7 +190,7 @@ impl Guard {
         }
     }
 
-    /// Judges the guard against the entry under its key.
+    /// Whether the guard holds, given the current entry for its key.
     pub fn holds(&self, entry: Option<&Entry>) -> bool {
         match self {
             Guard::Absent(_) => entry.is_none(),
@@ -213,7 +216,7 @@ impl fmt::Display for Committed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Committed::Done(at) => write!(f, "done at {at}"),
-            Committed::Refused(guard) => write!(f, "refused: not {guard}"),
+            Committed::Refused(guard) => write!(f, "rejected: expected {guard}"),
             Committed::Unavailable(why) => write!(f, "unavailable: {why}"),
             Committed::Unknown(why) => write!(f, "unknown: {why}"),
         }

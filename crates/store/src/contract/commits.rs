@@ -1,12 +1,12 @@
-//! Promises about commits: revisions, guards, and what an answer means.
+//! Contract tests for commits: revisions, guards, and the meaning of each result.
 
 use futures_util::future::join_all;
 
 use super::{Bench, delete, done, get, key, put, read, refused};
 use crate::{Committed, Guard, KEY_MAX, Revision, TXN_BYTES_MAX, TXN_GUARDS_MAX, TXN_OPS_MAX, Txn, VALUE_MAX};
 
-/// Every commit that changes a key has a revision above all before it; writing the same value
-/// again is a change, too.
+/// Every commit that changes a key has a higher revision than all earlier commits. Writing the same value again counts
+/// as a change.
 pub async fn every_commit_that_changes_something_has_a_greater_revision(bench: &dyn Bench) {
     let mut last = read(bench, &[""]).await.at;
     for value in ["1", "2", "2"] {
@@ -17,7 +17,7 @@ pub async fn every_commit_that_changes_something_has_a_greater_revision(bench: &
     assert!(delete(bench, "a").await > last);
 }
 
-/// The entries that one commit writes carry its revision, all of them.
+/// All entries written by one commit have that commit's revision.
 pub async fn all_changes_of_one_commit_share_its_revision(bench: &dyn Bench) {
     put(bench, "old", "1").await;
     let txn = Txn::new().put("old", *b"2").put("new", *b"2").put("other", *b"2");
@@ -27,8 +27,7 @@ pub async fn all_changes_of_one_commit_share_its_revision(bench: &dyn Bench) {
     assert!(entries.iter().all(|entry| entry.modified == at), "{entries:?}");
 }
 
-/// A commit without effect (guards alone, or the removal of what is absent) is done at the
-/// revision there is.
+/// A commit that changes nothing (only guards, or the deletion of an absent key) succeeds at the current revision.
 pub async fn a_commit_that_changes_nothing_uses_up_no_revision(bench: &dyn Bench) {
     let at = put(bench, "a", "1").await;
     let look = Txn::new().guard(Guard::Unchanged(key("a"), at));
@@ -38,7 +37,7 @@ pub async fn a_commit_that_changes_nothing_uses_up_no_revision(bench: &dyn Bench
     assert_eq!(read(bench, &[""]).await.at, at);
 }
 
-/// The first guard that fails is named, and none of the operations happens.
+/// A rejected commit reports the first guard that failed, and applies none of its operations.
 pub async fn a_refused_commit_names_its_guard_and_changes_nothing(bench: &dyn Bench) {
     put(bench, "a", "1").await;
     let before = read(bench, &[""]).await;
@@ -49,7 +48,7 @@ pub async fn a_refused_commit_names_its_guard_and_changes_nothing(bench: &dyn Be
     assert_eq!(read(bench, &[""]).await, before);
 }
 
-/// Each kind of guard, both ways, on a key that exists and on one that does not.
+/// Each kind of guard passes and fails correctly, for both existing and absent keys.
 pub async fn every_kind_of_guard_holds_and_fails_when_it_should(bench: &dyn Bench) {
     let born = put(bench, "a", "1").await;
     let now = put(bench, "a", "2").await;
@@ -73,8 +72,8 @@ pub async fn every_kind_of_guard_holds_and_fails_when_it_should(bench: &dyn Benc
     }
 }
 
-/// `created` is one life of a key: rewriting keeps it, removing ends it, and the next life has
-/// another, even when one commit lies between.
+/// A key's `created` revision survives rewrites and ends with its deletion. A recreated key has a new one, even if it
+/// is recreated in the very next commit.
 pub async fn a_life_of_a_key_survives_rewrites_and_ends_with_the_key(bench: &dyn Bench) {
     let born = put(bench, "a", "1").await;
     put(bench, "a", "2").await;
@@ -87,8 +86,8 @@ pub async fn a_life_of_a_key_survives_rewrites_and_ends_with_the_key(bench: &dyn
     done(bench.store().commit(Txn::new().guard(Guard::NotCreatedAt(key("a"), born))).await);
 }
 
-/// Of commits that race for one key, each guarded by its absence, one is done and the others are
-/// refused.
+/// When several commits race to create one key, each guarded by its absence, exactly one succeeds and the others are
+/// rejected.
 pub async fn of_racing_guarded_commits_exactly_one_wins(bench: &dyn Bench) {
     let (here, there) = (bench.store(), bench.other_handle());
     let absent = Guard::Absent(key("prize"));
@@ -101,8 +100,8 @@ pub async fn of_racing_guarded_commits_exactly_one_wins(bench: &dyn Bench) {
     assert_eq!(usize::from(prize.value[0]), winners[0]);
 }
 
-/// Too many parts, too long a key, an empty one, too large a value, too much at once, or a key
-/// written twice: not done, and the well-formed parts beside it do not happen.
+/// A malformed commit fails, and none of its operations is applied. The cases are: too many operations or guards, an
+/// empty or oversized key, an oversized value, too many bytes in total, and a key written twice.
 pub async fn a_malformed_commit_changes_nothing(bench: &dyn Bench) {
     let before = read(bench, &[""]).await;
     let many = |count: usize| (0..count).fold(Txn::new(), |txn, n| txn.put(format!("k{n}"), *b"1"));
@@ -124,7 +123,7 @@ pub async fn a_malformed_commit_changes_nothing(bench: &dyn Bench) {
     assert_eq!(read(bench, &[""]).await, before);
 }
 
-/// What is just within the limits is kept, byte for byte.
+/// A commit that is exactly at the limits is stored byte for byte.
 pub async fn a_commit_at_the_limits_is_kept_whole(bench: &dyn Bench) {
     let (long, large) = ("k".repeat(KEY_MAX), vec![0xa5; VALUE_MAX]);
     let txn = (2..TXN_OPS_MAX).fold(Txn::new(), |txn, n| txn.put(format!("many/{n:03}"), [0, 0xff, 10]));
@@ -137,8 +136,8 @@ pub async fn a_commit_at_the_limits_is_kept_whole(bench: &dyn Bench) {
     assert!(get(bench, "large").await.is_some_and(|entry| *entry.value == *large));
 }
 
-/// When the answer of a commit is lost, the engine says that it does not know. It does not repeat
-/// the commit; a read tells what became of it.
+/// If the response to a commit is lost, the engine reports the outcome as unknown and does not retry the commit. A
+/// later read shows whether it was applied.
 pub async fn an_unanswered_commit_is_unknown_and_never_repeated(bench: &dyn Bench) {
     let before = put(bench, "a", "1").await;
     bench.lose_next_answer();
@@ -146,7 +145,7 @@ pub async fn an_unanswered_commit_is_unknown_and_never_repeated(bench: &dyn Benc
     assert!(matches!(committed, Committed::Unknown(_)), "{committed}");
     let after = get(bench, "a").await.expect("it was there before");
     assert_eq!((&*after.value, after.created), (b"2".as_slice(), before));
-    // Had it been repeated, by whom ever, this guard would fail.
+    // This guard would fail if anything had repeated the commit.
     let since = Guard::Unchanged(key("a"), after.modified);
     let next = done(bench.store().commit(Txn::new().guard(since).put("a", *b"3")).await);
     assert!(next > after.modified);

@@ -1,4 +1,4 @@
-//! A reader that follows the rules, and sees to it that its watch does.
+//! A well-behaved watch reader that also checks the watch against the contract.
 
 use std::collections::BTreeMap;
 
@@ -7,13 +7,13 @@ use futures_util::future::{Either, select};
 use super::{Bench, PATIENCE, STEP, keys};
 use crate::{Change, Entry, Key, Revision, Watch, prefixes::Prefixes};
 
-/// Keeps an image of some prefixes by a watch, opens the watch again when it ends, and checks
-/// every word of it: order, bounds, and that nothing comes twice.
+/// Mirrors the keys under some prefixes through a watch, and reopens the watch when it closes. Checks that every event
+/// is in order, within the prefixes, and not a duplicate.
 pub(super) struct Follower<'b> {
     bench: &'b dyn Bench,
     prefixes: Vec<Key>,
     watch: Box<dyn Watch>,
-    /// Up to where everything was heard: where a next watch goes on.
+    /// The revision up to which all changes have been received. A reopened watch resumes from it.
     seen: Option<Revision>,
     loading: Option<BTreeMap<Key, Entry>>,
     image: BTreeMap<Key, Entry>,
@@ -28,7 +28,7 @@ impl<'b> Follower<'b> {
         Follower { bench, prefixes, watch, seen: from, loading, image, heard }
     }
 
-    /// Everything heard since the last call, as soon as all up to that revision was heard.
+    /// Waits until all changes up to revision `at` have arrived, and returns the events received since the last call.
     pub(super) async fn until(&mut self, at: Revision) -> Vec<Change> {
         while self.loading.is_some() || self.seen < Some(at) {
             self.step().await;
@@ -36,7 +36,8 @@ impl<'b> Follower<'b> {
         std::mem::take(&mut self.heard)
     }
 
-    /// Everything heard, as soon as the list that the watch must begin with is complete.
+    /// Asserts that the watch starts with a listing, waits for the listing to complete, and returns the events
+    /// received.
     pub(super) async fn list(&mut self) -> Vec<Change> {
         self.step().await;
         assert_eq!(self.heard.first(), Some(&Change::Begin), "the watch should begin with a list");
@@ -46,7 +47,7 @@ impl<'b> Follower<'b> {
         std::mem::take(&mut self.heard)
     }
 
-    /// The entries as far as they were heard of, in key order.
+    /// Returns the mirrored entries in key order.
     pub(super) fn image(&self) -> Vec<Entry> {
         self.image.values().cloned().collect()
     }
@@ -57,7 +58,7 @@ impl<'b> Follower<'b> {
                 let last = batch.last().cloned();
                 batch.into_iter().for_each(|change| self.hear(change));
                 let is_whole = self.loading.is_some() || matches!(last, Some(Change::Ready(_) | Change::At(_)));
-                assert!(is_whole, "a batch ends with {last:?}, and not with how far all is told");
+                assert!(is_whole, "a batch ends with {last:?} instead of `At` or `Ready`");
             }
             None => {
                 self.loading = None;
@@ -85,11 +86,11 @@ impl<'b> Follower<'b> {
         match &change {
             Change::Begin => self.loading = Some(BTreeMap::new()),
             Change::Has(entry) => {
-                let listed = self.loading.as_mut().expect("an entry of a list comes after its begin");
+                let listed = self.loading.as_mut().expect("`Has` follows `Begin`");
                 assert_eq!(listed.insert(entry.key.clone(), entry.clone()), None, "listed twice");
             }
             Change::Ready(at) => {
-                self.image = self.loading.take().expect("a list ends after its begin");
+                self.image = self.loading.take().expect("`Ready` follows `Begin`");
                 self.seen = Some(*at);
             }
             Change::Put(entry) => drop(self.image.insert(entry.key.clone(), entry.clone())),
@@ -108,7 +109,11 @@ impl<'b> Follower<'b> {
         }
         match change {
             Change::Put(_) | Change::Gone(..) => {
-                assert!(change.revision() > self.seen, "{change:?} after all up to {:?} was told", self.seen);
+                assert!(
+                    change.revision() > self.seen,
+                    "{change:?} arrived after all changes up to {:?} were delivered",
+                    self.seen
+                );
                 let last = self.heard.iter().rev().find_map(Change::revision);
                 assert!(change.revision() >= last, "{change:?} after {last:?}");
             }

@@ -1,16 +1,16 @@
-//! Promises about leases.
+//! Contract tests for leases.
 
 use std::time::Duration;
 
 use super::{Bench, PATIENCE, done, follower::Follower, get, grant, put, read};
 use crate::{Change, Committed, LeaseId, Renewal, Revision, Txn};
 
-/// Longer than any test takes: these leases end only when somebody says so.
+/// A TTL longer than any test, for leases that end only when they are revoked.
 const LONG: Duration = Duration::from_secs(600);
-/// How often a bench may be too slow to judge.
+/// Number of attempts before a bench is considered too slow for a conclusive result.
 const TRIES: usize = 10;
 
-/// All keys of a lease go in one commit, with one revision, and the answer carries it.
+/// Revoking a lease deletes all of its keys in one commit, and returns that commit's revision.
 pub async fn a_revoked_lease_takes_its_keys_in_one_commit(bench: &dyn Bench) {
     let lease = grant(bench, LONG).await;
     put(bench, "free", "1").await;
@@ -25,7 +25,7 @@ pub async fn a_revoked_lease_takes_its_keys_in_one_commit(bench: &dyn Bench) {
     assert_eq!(bench.store().keep_alive(lease).await, Ok(Renewal::Gone));
 }
 
-/// Revoking what is gone, or what holds no keys, is done and changes nothing.
+/// Revoking a lease that has already ended, or that has no keys, succeeds and changes nothing.
 pub async fn a_lease_can_be_revoked_twice(bench: &dyn Bench) {
     let at = put(bench, "a", "1").await;
     let lease = grant(bench, LONG).await;
@@ -34,7 +34,7 @@ pub async fn a_lease_can_be_revoked_twice(bench: &dyn Bench) {
     }
 }
 
-/// A put without a lease unties the key.
+/// A put without a lease detaches the key from its previous lease.
 pub async fn a_key_put_again_without_its_lease_survives_it(bench: &dyn Bench) {
     let lease = grant(bench, LONG).await;
     put_leased(bench, &["kept", "goes"], lease).await;
@@ -44,7 +44,7 @@ pub async fn a_key_put_again_without_its_lease_survives_it(bench: &dyn Bench) {
     assert!(get(bench, "kept").await.is_some_and(|entry| entry.lease.is_none()));
 }
 
-/// A put with another lease ties the key to that one alone.
+/// A put with a different lease attaches the key to that lease only.
 pub async fn a_key_tied_to_another_lease_goes_with_that_one(bench: &dyn Bench) {
     let (first, second) = (grant(bench, LONG).await, grant(bench, LONG).await);
     put_leased(bench, &["a"], first).await;
@@ -55,7 +55,7 @@ pub async fn a_key_tied_to_another_lease_goes_with_that_one(bench: &dyn Bench) {
     assert!(get(bench, "a").await.is_none());
 }
 
-/// Nothing can be tied to a lease that ended or never was; the commit is not done, whole.
+/// A key cannot be attached to a lease that has ended or never existed. The whole commit fails.
 pub async fn a_put_tied_to_a_missing_lease_changes_nothing(bench: &dyn Bench) {
     let ended = grant(bench, LONG).await;
     done(bench.store().revoke(ended).await);
@@ -69,8 +69,8 @@ pub async fn a_put_tied_to_a_missing_lease_changes_nothing(bench: &dyn Bench) {
     assert_eq!(read(bench, &[""]).await, before);
 }
 
-/// Without renewals the lease ends by a commit that watches hear of, its keys all at one
-/// revision; and then it is gone, whatever comes late.
+/// A lease that is not renewed expires in a commit that watches receive, and all of its keys are deleted at one
+/// revision. Late renewals cannot revive it.
 pub async fn a_lease_that_is_not_renewed_ends_by_one_commit_and_is_gone_for_good(bench: &dyn Bench) {
     let lease = grant(bench, bench.ttl()).await;
     let start = put_leased(bench, &["a", "b"], lease).await;
@@ -84,19 +84,21 @@ pub async fn a_lease_that_is_not_renewed_ends_by_one_commit_and_is_gone_for_good
     assert_eq!(bench.store().keep_alive(lease).await, Ok(Renewal::Gone));
 }
 
-/// As long as every renewal arrives in time, the lease lives; and a whole time to live after the
-/// last of them.
+/// A lease stays alive as long as renewals arrive in time, and for a full TTL after the last one.
 pub async fn a_lease_lives_its_time_after_each_renewal(bench: &dyn Bench) {
     for _ in 0..TRIES {
         if lives_through_renewals(bench).await {
             return;
         }
     }
-    panic!("too slow to judge: in {TRIES} tries no renewal and read came within {:?}", bench.ttl());
+    panic!(
+        "the bench is too slow: in {TRIES} attempts, the renewals and reads never completed within {:?}",
+        bench.ttl()
+    );
 }
 
-/// A renewal says how far the store has come: not behind what was acknowledged before it, not
-/// ahead of what a later read sees.
+/// A renewal returns a revision that is no older than any commit acknowledged before it, and no newer than a later
+/// read.
 pub async fn a_renewal_carries_the_committed_revision(bench: &dyn Bench) {
     let lease = grant(bench, LONG).await;
     for value in ["1", "2", "3"] {
@@ -111,7 +113,7 @@ pub async fn a_renewal_carries_the_committed_revision(bench: &dyn Bench) {
     }
 }
 
-/// Lease ids only rise, so that a late word about an old lease never meets a new one.
+/// Lease IDs only increase, so a delayed request for an old lease never affects a new one.
 pub async fn a_lease_id_is_never_given_twice(bench: &dyn Bench) {
     let mut last = grant(bench, LONG).await;
     for _ in 0..8 {
@@ -140,7 +142,7 @@ fn gone(heard: Vec<Change>) -> Vec<(crate::Key, Revision)> {
     gone
 }
 
-/// The revision of a read that no longer found the key.
+/// Polls until the key is absent, and returns the revision of that read.
 async fn wait_until_gone(bench: &dyn Bench, name: &str) -> Revision {
     let until = bench.now() + PATIENCE;
     while bench.now() < until {
@@ -153,8 +155,9 @@ async fn wait_until_gone(bench: &dyn Bench, name: &str) -> Revision {
     panic!("{name} is still there {PATIENCE:?} later");
 }
 
-/// False when the bench was too slow to tell: only what was seen within one time to live after
-/// the *send* of the last renewal proves anything, since the store counts from its receipt.
+/// Checks that a lease survives several renewals. Returns `false` if the bench was too slow for a conclusive result.
+/// The store measures the TTL from a renewal's receipt, so only observations within one TTL of *sending* it prove
+/// anything.
 async fn lives_through_renewals(bench: &dyn Bench) -> bool {
     let mut sent = bench.now();
     let lease = grant(bench, bench.ttl()).await;
@@ -165,7 +168,7 @@ async fn lives_through_renewals(bench: &dyn Bench) -> bool {
         if bench.now() - sent >= bench.ttl() {
             return false;
         }
-        assert!(there, "the key went although its lease was renewed in time");
+        assert!(there, "the key was deleted although its lease was renewed in time");
         let resent = bench.now();
         let renewal = bench.store().keep_alive(lease).await;
         if bench.now() - sent >= bench.ttl() {

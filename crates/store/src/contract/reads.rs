@@ -1,11 +1,11 @@
-//! Promises about reads.
+//! Contract tests for reads.
 
 use futures_util::future::join;
 
 use super::{Bench, done, keys, let_others_run, put, read};
 use crate::Txn;
 
-/// A read that begins after a commit was acknowledged sees it, through whichever handle.
+/// A read that starts after a commit was acknowledged sees that commit, through any handle.
 pub async fn a_read_sees_every_acknowledged_commit(bench: &dyn Bench) {
     let (here, there) = (bench.store(), bench.other_handle());
     for n in 0..32u8 {
@@ -17,8 +17,7 @@ pub async fn a_read_sees_every_acknowledged_commit(bench: &dyn Bench) {
     }
 }
 
-/// Several prefixes are read as of one moment: two keys that are only written together are never
-/// seen apart.
+/// A read of several prefixes is atomic: two keys that are always written together always have the same revision.
 pub async fn a_read_of_several_prefixes_is_of_one_revision(bench: &dyn Bench) {
     let (writer, reader) = (bench.store(), bench.other_handle());
     done(writer.commit(Txn::new().put("left/x", [0]).put("right/x", [0])).await);
@@ -41,8 +40,8 @@ pub async fn a_read_of_several_prefixes_is_of_one_revision(bench: &dyn Bench) {
     join(write, look).await;
 }
 
-/// Prefixes that overlap or repeat list no entry twice; a full key is its own prefix; the order is
-/// that of the keys' bytes.
+/// Overlapping or repeated prefixes return each entry once, in byte order of the keys. A full key also works as a
+/// prefix.
 pub async fn a_read_gives_each_entry_once_in_key_order(bench: &dyn Bench) {
     for name in ["b", "a/2", "a/10", "a", "a0", "c/\u{e9}", "c/z"] {
         put(bench, name, name).await;

@@ -1,12 +1,13 @@
-//! Promises about watches. That the words come in order, once, and within what was asked for, is
-//! seen to by the follower in each of them.
+//! Contract tests for watches. In each test, `Follower` also checks that events arrive in order, exactly once, and only
+//! for the requested prefixes.
 
 use futures_util::future::join;
 
 use super::{Bench, delete, done, follower::Follower, let_others_run, put, read};
 use crate::{Change, Revision, Txn};
 
-/// Without a start the watch lists what there is, says as of when, and goes on from there.
+/// A watch without a start revision lists the current entries, reports the listing's revision, and continues from
+/// there.
 pub async fn a_watch_without_a_start_begins_with_a_list(bench: &dyn Bench) {
     put(bench, "a/1", "1").await;
     put(bench, "b/1", "1").await;
@@ -19,7 +20,7 @@ pub async fn a_watch_without_a_start_begins_with_a_list(bench: &dyn Bench) {
     assert_eq!(follower.image(), read(bench, &["a/", "c/"]).await.entries);
 }
 
-/// The list is as fresh as a read: it holds what was acknowledged before it was asked for.
+/// A watch's listing is as current as a read: it includes every commit acknowledged before the watch was requested.
 pub async fn a_watch_list_holds_every_acknowledged_commit(bench: &dyn Bench) {
     for n in 0..16 {
         let at = done(bench.other_handle().commit(Txn::new().put("a", [n])).await);
@@ -30,7 +31,7 @@ pub async fn a_watch_list_holds_every_acknowledged_commit(bench: &dyn Bench) {
     }
 }
 
-/// While commits go on, watches opened in their midst hear every later change once and in order.
+/// A watch that is opened while commits are in progress receives every later change exactly once, in order.
 pub async fn a_watch_from_a_revision_skips_nothing_and_repeats_nothing(bench: &dyn Bench) {
     let start = put(bench, "a/0", "0").await;
     let (store, mut written) = (bench.store(), Vec::new());
@@ -43,7 +44,8 @@ pub async fn a_watch_from_a_revision_skips_nothing_and_repeats_nothing(bench: &d
         }
         written.last().copied().expect("something was written")
     };
-    // Opened before the first commit and read only at the end; and again from each place reached.
+    // One watch is opened before the first commit and read only at the end. Another is reopened repeatedly from the
+    // revision that it has reached.
     let mut patient = Follower::open(bench, &["a/"], Some(start)).await;
     let hop = async {
         let (mut seen, mut heard) = (start, Vec::new());
@@ -59,7 +61,11 @@ pub async fn a_watch_from_a_revision_skips_nothing_and_repeats_nothing(bench: &d
     let (end, (seen, mut heard)) = join(write, hop).await;
     heard.extend(Follower::open(bench, &["a/"], Some(seen)).await.until(end).await);
     let all = patient.until(end).await;
-    assert_eq!(without_progress(heard), without_progress(all.clone()), "hopping and staying heard different things");
+    assert_eq!(
+        without_progress(heard),
+        without_progress(all.clone()),
+        "the reopened watches and the single watch received different changes"
+    );
     let lasts = all.iter().filter(|change| change.key().is_some_and(|key| &**key == "a/last"));
     assert_eq!(lasts.filter_map(Change::revision).collect::<Vec<_>>(), written);
     let there = read(bench, &["a/"]).await.entries;
@@ -68,8 +74,8 @@ pub async fn a_watch_from_a_revision_skips_nothing_and_repeats_nothing(bench: &d
     assert_eq!(replayed, there.into_iter().filter(|entry| entry.modified > start).collect::<Vec<_>>());
 }
 
-/// A write is `Put` with the entry as a read gives it, a removal is `Gone`; what lies elsewhere is
-/// not heard of.
+/// A write is delivered as `Put`, with the same entry that a read returns, and a deletion as `Gone`. Changes outside
+/// the watched prefixes are not delivered.
 pub async fn a_watch_hears_its_own_prefixes_and_no_others(bench: &dyn Bench) {
     let start = put(bench, "b/1", "0").await;
     let mut follower = Follower::open(bench, &["a/", "b/1"], Some(start)).await;
@@ -78,13 +84,13 @@ pub async fn a_watch_hears_its_own_prefixes_and_no_others(bench: &dyn Bench) {
     let entry = read(bench, &["a/1"]).await.entries.remove(0);
     let last = delete(bench, "a/1").await;
     let mut heard = without_progress(follower.until(last).await);
-    // Within one commit the order of the changes means nothing.
+    // The order of changes within one commit is unspecified.
     heard[..2].sort_by_key(|change| change.key().cloned());
     let expected = [Change::Put(entry), Change::Gone("b/1".into(), first), Change::Gone("a/1".into(), last)];
     assert_eq!(heard, expected);
 }
 
-/// Where history is gone the watch says so by beginning with a list, and then goes on.
+/// A watch from a revision whose history has been discarded starts with a full listing, and then continues normally.
 pub async fn a_watch_from_forgotten_history_begins_with_a_list(bench: &dyn Bench) {
     let start = put(bench, "a/1", "1").await;
     delete(bench, "a/1").await;
@@ -96,14 +102,14 @@ pub async fn a_watch_from_forgotten_history_begins_with_a_list(bench: &dyn Bench
     let at = put(bench, "a/3", "1").await;
     follower.until(at).await;
     assert_eq!(follower.image(), read(bench, &["a/"]).await.entries);
-    // From what is still known it goes on without one.
+    // A watch from a revision that is still in the history resumes without a listing.
     let mut other = Follower::open(bench, &["a/"], Some(now)).await;
     let heard = without_progress(other.until(at).await);
     assert!(matches!(heard.as_slice(), [Change::Put(entry)] if entry.modified == at), "{heard:?}");
 }
 
-/// A reader may remember more than the store (which was restored from an older copy): it gets the
-/// list, not silence until the numbers meet again.
+/// A reader may be ahead of the store, for example after a restore from an older backup. It receives a full listing
+/// instead of waiting for the store to reach its revision.
 pub async fn a_watch_from_a_revision_that_never_was_begins_with_a_list(bench: &dyn Bench) {
     let at = put(bench, "a/1", "1").await;
     let mut follower = Follower::open(bench, &["a/"], Some(Revision(at.0 + 1_000))).await;
@@ -111,7 +117,7 @@ pub async fn a_watch_from_a_revision_that_never_was_begins_with_a_list(bench: &d
     assert_eq!(follower.image(), read(bench, &["a/"]).await.entries);
 }
 
-/// A watch in whose prefixes nothing happens still learns how far the store has come.
+/// A watch whose prefixes have no changes still receives the store's latest revision.
 pub async fn a_watch_carries_progress_at_rest(bench: &dyn Bench) {
     let mut follower = Follower::open(bench, &["quiet/"], Some(read(bench, &[""]).await.at)).await;
     for value in ["1", "2"] {

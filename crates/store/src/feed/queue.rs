@@ -1,4 +1,4 @@
-//! What waits for one reader, in batches that a reader may go on from.
+//! The queue of one watch. Outside a listing, a reader can resume after any batch.
 
 use std::{
     collections::VecDeque,
@@ -10,16 +10,16 @@ use tokio::sync::Notify;
 
 use crate::{Change, Revision, Watch, prefixes::Prefixes, state::StoreState};
 
-/// How much may wait for a slow reader before its watch is ended: bytes of keys and values, and
-/// [`CHANGE_WEIGHT`] for each change. The list or the replay that opens a watch does not count.
+/// Maximum weight of the changes queued for a slow reader before its watch is closed. The weight is the bytes of keys
+/// and values, plus [`CHANGE_WEIGHT`] per change. The initial listing or replay does not count.
 pub const QUEUE_WEIGHT_MAX: usize = 32 * 1024 * 1024;
-/// What one queued change weighs beside its key and value.
+/// The overhead counted for each queued change, in bytes, in addition to its key and value.
 pub const CHANGE_WEIGHT: usize = 64;
-/// A batch is not much heavier than this (weighed like the queue), so that it fits into a frame of
-/// the connection that carries it on. Only the changes of one revision are never parted, however many.
+/// Approximate maximum weight of a batch, so that it fits into one network frame. The changes of a single revision are
+/// never split, so they may exceed it.
 pub const BATCH_WEIGHT: usize = 512 * 1024;
 
-/// What waits for a reader.
+/// The batches that are waiting for one reader.
 #[derive(Default)]
 pub(super) struct Queue {
     waiting: Mutex<Waiting>,
@@ -29,7 +29,7 @@ pub(super) struct Queue {
 #[derive(Default)]
 struct Waiting {
     batches: VecDeque<Batch>,
-    /// What the reader is late with: all that waits, but for the opening.
+    /// Total weight of the queued batches, excluding the initial listing or replay.
     late: usize,
     over: bool,
 }
@@ -40,7 +40,7 @@ struct Batch {
     is_opening: bool,
 }
 
-/// The reader's end.
+/// The reader's side of the queue.
 pub(super) struct Reader(pub(super) Arc<Queue>);
 
 impl Queue {
@@ -50,8 +50,8 @@ impl Queue {
         Queue { waiting: Mutex::new(waiting), news: Notify::new() }
     }
 
-    /// Whether the reader still keeps up. One that does not loses what waits for it, to free the
-    /// memory now; it will find it again by opening another watch.
+    /// Queues batches, and returns whether the reader is still keeping up. If it is not, the queue is cleared to free
+    /// the memory, and the reader must open a new watch to get those changes.
     pub(super) fn push(&self, batches: Vec<Vec<Change>>) -> bool {
         let mut waiting = self.waiting();
         batches.into_iter().for_each(|changes| waiting.push(Batch::new(changes, false)));
@@ -67,7 +67,7 @@ impl Queue {
         self.news.notify_one();
     }
 
-    /// Nothing that holds the lock can panic half-way.
+    /// Locks the queue. Poisoning is ignored, because no code can panic partway through an update.
     fn waiting(&self) -> MutexGuard<'_, Waiting> {
         self.waiting.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
@@ -76,7 +76,7 @@ impl Queue {
 impl Waiting {
     fn push(&mut self, batch: Batch) {
         match (self.batches.back_mut().and_then(|last| last.changes.last_mut()), &batch.changes[..]) {
-            // Newer progress replaces older: a reader at rest must not fill its own queue.
+            // Replace the previous progress marker, so that markers cannot fill an idle reader's queue.
             (Some(Change::At(told)), [Change::At(now)]) => *told = *now,
             _ => {
                 self.late += batch.weight;
@@ -85,7 +85,7 @@ impl Waiting {
         }
     }
 
-    /// Small batches are handed out together.
+    /// Removes the next batch, merged with any small batches that follow it.
     fn take(&mut self) -> Option<Vec<Change>> {
         let Batch { mut changes, mut weight, is_opening } = self.batches.pop_front()?;
         self.late -= if is_opening { 0 } else { weight };
@@ -122,8 +122,8 @@ impl Watch for Reader {
     }
 }
 
-/// Changes up to revision `at` in batches that each end with how far all is told: a reader that has
-/// taken one may go on from there.
+/// Splits the changes up to revision `at` into batches of complete revisions. Each batch ends with `At`, from which a
+/// reader can resume.
 pub(super) fn whole_revisions(changes: Vec<Change>, at: Revision) -> Vec<Vec<Change>> {
     let (mut batches, mut batch, mut filled) = (Vec::new(), Vec::new(), 0);
     for change in changes {
@@ -141,7 +141,7 @@ pub(super) fn whole_revisions(changes: Vec<Change>, at: Revision) -> Vec<Vec<Cha
     batches
 }
 
-/// `Begin`, everything, `Ready`; in pieces, since the whole store may be large.
+/// Builds a full listing (`Begin`, all entries, `Ready`), split into batches because the store may be large.
 pub(super) fn list(state: &StoreState, prefixes: &Prefixes) -> Vec<Vec<Change>> {
     let snapshot = state.read(prefixes);
     let (mut pieces, mut piece, mut filled) = (Vec::new(), vec![Change::Begin], 0);

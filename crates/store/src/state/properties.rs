@@ -1,5 +1,5 @@
-//! Random commands against a model so naive that it is plainly right: it keeps the whole image
-//! of every revision, and nothing else.
+//! Property tests that compare random commands against an obviously correct model, which simply keeps a full copy of
+//! the data at every revision.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use crate::{Change, Committed, Entry, Guard, Key, LeaseId, Op, Revision, Txn, Un
 
 type Image = BTreeMap<Key, Entry>;
 
-/// Every image there was, by revision, and which leases live.
+/// The model: a copy of the data at every revision, and which leases are alive.
 #[derive(Default)]
 struct Model {
     images: Vec<Image>,
@@ -88,7 +88,7 @@ impl Model {
     }
 }
 
-/// Few keys, few leases and small revisions, so that they meet.
+/// Picks from a few keys. Lease IDs and revisions are kept small too, so that random commands collide.
 fn a_key() -> impl Strategy<Value = Key> {
     select(vec!["", "a", "a/", "a/1", "a/10", "a/2", "ab", "b", "b/1", "c"]).prop_map(Key::from)
 }
@@ -125,13 +125,13 @@ fn a_command() -> impl Strategy<Value = Command> {
     ]
 }
 
-/// As a reader would: from the image at one revision, by the changes, to a later one.
+/// Applies changes to an earlier copy of the data, as a watch reader would.
 fn replay(mut image: Image, changes: Vec<Change>) -> Image {
     for change in changes {
         match change {
             Change::Put(entry) => drop(image.insert(entry.key.clone(), entry)),
-            Change::Gone(key, _) => assert!(image.remove(&key).is_some(), "{key} went, but was not there"),
-            other => panic!("{other:?} is no change of a key"),
+            Change::Gone(key, _) => assert!(image.remove(&key).is_some(), "{key} was deleted, but did not exist"),
+            other => panic!("{other:?} is not a change to a key"),
         }
     }
     image

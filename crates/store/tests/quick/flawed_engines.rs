@@ -1,5 +1,5 @@
-//! A suite is worth what it catches: engines with one flaw each, beside the promise that must
-//! break on it. No promise may be without an engine that breaks it.
+//! Tests of the contract suite itself. Each engine here has one deliberate flaw, and is listed with the contract test
+//! that must catch it. Every contract test must catch at least one flaw.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -20,7 +20,7 @@ use tenure_store::{
 type Batch = Vec<Change>;
 type Open = fn(&Memory, Vec<Key>, Option<Revision>) -> Box<dyn Watch>;
 
-/// How an engine does each verb, on top of the memory engine. A flaw is one verb done wrong.
+/// An engine's implementation of each store operation, on top of the memory engine. A flaw replaces one operation.
 #[derive(Clone, Copy)]
 struct Verbs {
     read: fn(&Memory, Vec<Key>) -> Snapshot,
@@ -34,7 +34,7 @@ struct Verbs {
 
 const SOUND: Verbs = Verbs { read, commit, open, hear: |batch| batch, grant, keep_alive, revoke };
 
-/// What is wrong, which promise it breaks, and how it is done.
+/// Each flaw's description, the name of the contract test that must catch it, and its implementation.
 const FLAWS: &[(&str, &str, Verbs)] = &[
     (
         "a write of the same value is skipped",
@@ -236,13 +236,13 @@ fn is_kept(name: &str, verbs: Verbs) -> bool {
     let bench = Flawed { memory: Memory::new(), verbs };
     catch_unwind(AssertUnwindSafe(|| {
         let mut judging = (promise.judge)(&bench);
-        // It waits for nothing but its bench, which is always ready: polling again is all it takes.
+        // A busy loop is enough, because the test waits only for its bench, which is always ready.
         while (&mut judging).now_or_never().is_none() {}
     }))
     .is_ok()
 }
 
-// Commits.
+// Flawed commits.
 
 fn commit(memory: &Memory, txn: Txn) -> Committed {
     at_once(memory.commit(txn))
@@ -327,7 +327,7 @@ fn send_again(memory: &Memory, txn: Txn) -> Committed {
     }
 }
 
-// Reads.
+// Flawed reads.
 
 fn read(memory: &Memory, prefixes: Vec<Key>) -> Snapshot {
     at_once(memory.read(prefixes)).expect("the store is up")
@@ -352,7 +352,7 @@ fn read_joined(memory: &Memory, prefixes: Vec<Key>) -> Snapshot {
     Snapshot { at: memory.revision(), entries: parts.into_iter().flat_map(|part| part.entries).collect() }
 }
 
-// Watches.
+// Flawed watches.
 
 fn open(memory: &Memory, prefixes: Vec<Key>, from: Option<Revision>) -> Box<dyn Watch> {
     at_once(memory.watch(prefixes, from)).expect("the store is up")
@@ -378,7 +378,7 @@ fn lose_some(batch: Batch) -> Batch {
     batch.into_iter().filter(|change| !is_lost(change)).collect()
 }
 
-// Leases.
+// Flawed leases.
 
 fn grant(memory: &Memory, ttl: Duration) -> LeaseId {
     at_once(memory.grant(ttl)).expect("the store is up")
@@ -452,7 +452,7 @@ fn retie(memory: &Memory, txn: Txn, tie: impl Fn(&Key, Option<LeaseId>) -> Optio
     commit(memory, Txn { ops: txn.ops.into_iter().map(retied).collect(), ..txn })
 }
 
-// The engine and its bench.
+// The flawed engine and its bench.
 
 struct Flawed {
     memory: Memory,
@@ -465,7 +465,7 @@ struct FlawedWatch {
 }
 
 fn at_once<T>(future: BoxFuture<'_, T>) -> T {
-    future.now_or_never().expect("the memory engine answers at once")
+    future.now_or_never().expect("the memory engine responds immediately")
 }
 
 impl Watch for FlawedWatch {

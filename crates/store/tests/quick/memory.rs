@@ -1,4 +1,4 @@
-//! The memory engine keeps the contract.
+//! Runs the store contract suite against the memory engine.
 
 use std::{sync::Arc, time::Duration};
 
