@@ -1,4 +1,4 @@
-//! Takes connections, so many at once, until the server stops.
+//! The accept loop of the peer port. It limits the number of open connections and runs until the server shuts down.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -8,7 +8,7 @@ use crate::transport::{Listener, Stream};
 
 const CONNECTIONS_MAX: u32 = 8_192;
 
-/// Hands each connection to `receive`. When the server stops it ends them all, and then itself.
+/// Accepts connections and passes each one to `receive`. On shutdown, closes all connections and then returns.
 pub(crate) async fn accept<F>(
     mut listener: Box<dyn Listener>,
     stopping: watch::Receiver<bool>,
@@ -29,7 +29,7 @@ pub(crate) async fn accept<F>(
                 tokio::spawn(async move {
                     tokio::select! {
                         ended = received => if let Err(e) = ended {
-                            tracing::debug!("the connection from {from} ended: {e}");
+                            tracing::debug!("connection from {from} closed with an error: {e}");
                         },
                         () = stopped => {}
                     }
@@ -37,18 +37,18 @@ pub(crate) async fn accept<F>(
                 });
             }
             Err(e) => {
-                // Out of file descriptors, for instance: the next attempt may do.
-                tracing::warn!("a connection could not be taken: {e}");
+                // The error may be temporary (for example, no free file descriptors), so retry after a pause.
+                tracing::warn!("cannot accept a connection on the peer port: {e}; retrying");
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         }
     }
     drop(listener);
-    // All seats are free when the last connection has ended.
+    // Acquiring every permit waits until the last connection has closed.
     drop(room.acquire_many(CONNECTIONS_MAX).await);
 }
 
-/// Ends when the server stops, or is gone already.
+/// Completes when the server shuts down, or immediately if it has already been dropped.
 pub(crate) async fn stopped(mut stopping: watch::Receiver<bool>) {
     drop(stopping.wait_for(|stopping| *stopping).await);
 }

@@ -1,4 +1,4 @@
-//! Entering a cluster: who are we, and is everything there that makes us that?
+//! Server startup: loads or creates this server's identity, and checks that the data directory is consistent with it.
 
 use std::{
     collections::BTreeMap,
@@ -27,26 +27,28 @@ use crate::{
     wire::{Ask, Request, Response},
 };
 
-/// How often it is said that nobody has answered yet.
+/// Interval between log messages while the server waits to bootstrap or join a cluster.
 pub(crate) const TOLD_EVERY: Duration = Duration::from_secs(3);
 
-/// What helps a newcomer where nobody can take it in.
-const NO_LEADER: &str = "if most servers are lost for good, start one that is left with --force-new-cluster";
+/// Advice appended to a join error when the cluster has no leader that could add this server.
+const NO_LEADER: &str =
+    "if a majority of the servers is permanently lost, start a surviving server with --force-new-cluster";
 
-/// Where the others shall find this server.
+/// Returns the address that other servers use to reach this server.
 pub(crate) fn advertised(config: &EngineConfig, listener: &dyn Listener) -> Result<String, EngineError> {
     if let Some(addr) = &config.advertise {
         return Ok(addr.clone());
     }
     let addr = listener.addr().map_err(|e| EngineError::io(&config.bind, e))?;
     if addr.ip().is_unspecified() {
-        let why = format!("{addr} is every address of this machine; say which one the other servers shall use");
+        let why =
+            format!("{addr} is a wildcard address; set the address that other servers should use to reach this one");
         return Err(EngineError::Config { why });
     }
     Ok(addr.to_string())
 }
 
-/// Finds out who we are, and opens the log that goes with it.
+/// Loads this server's identity and opens its log. With an empty data directory, first bootstraps or joins a cluster.
 pub(crate) async fn settle(
     config: &EngineConfig,
     dir: &DataDir,
@@ -77,34 +79,34 @@ pub(crate) async fn settle(
                 Ok((another, disk, Loaded::default()))
             }
             Some(stamp) if recovery::is_half_done(stamp, &identity) => {
-                let why =
-                    "a new cluster was to be founded from this directory, which was interrupted: ask for it again";
+                let why = "recovery from this data directory was interrupted; start the server with \
+                    --force-new-cluster again";
                 Err(EngineError::Config { why: why.to_owned() })
             }
-            Some(_) => Err(EngineError::damaged(path, "it is the log of another member or directory")),
+            Some(_) => Err(EngineError::damaged(path, "the log belongs to another member or data directory")),
             None => Err(lost(&path, &identity)),
         };
     }
-    // A stamp alone means that an earlier start ended before it knew who it was.
+    // A log that contains only a stamp is fine: an earlier start exited before it wrote the identity file.
     if loaded.vote.is_some() || loaded.purged.is_some() || !loaded.entries.is_empty() {
-        return Err(EngineError::damaged(path, "it has entries, but the identity file beside it is missing"));
+        return Err(EngineError::damaged(path, "the log has entries, but the identity file next to it is missing"));
     }
     if Snapshots::open(dir, config.log_writer)?.newest()?.is_some() {
-        return Err(EngineError::damaged(dir.path(), "it has a snapshot, but no identity and no log"));
+        return Err(EngineError::damaged(dir.path(), "the directory has a snapshot, but no identity file and no log"));
     }
     if config.recovery.is_some() {
-        let why = format!("{} is empty: a new cluster is founded from a server that has data", dir.path().display());
+        let why = format!("{} is empty; --force-new-cluster requires a server that has data", dir.path().display());
         return Err(EngineError::Config { why });
     }
     let identity = new_identity(config, addr, listener).await?;
     disk.stamp(&identity.stamp())?;
-    // An identity without a log is damage, so the log's name must be durable first.
+    // An identity file without a log counts as corruption, so sync the log's directory entry first.
     dir.sync_names()?;
     dir.settle(&identity)?;
     Ok((identity, disk, loaded))
 }
 
-/// As the member that it was, or as another one if that was removed meanwhile.
+/// Resumes as the member recorded in the data directory, or rejoins under a new ID if that member has been removed.
 async fn go_on(
     config: &EngineConfig,
     dir: &DataDir,
@@ -119,10 +121,10 @@ async fn go_on(
     if !rejoin::was_removed(&lines, identity.member, &others, &config.timing).await {
         return Ok((identity, disk, loaded));
     }
-    warn!("member {} was removed from the cluster; this server joins it anew", identity.member);
+    warn!("member {} was removed from the cluster; rejoining as a new member", identity.member);
     let (cluster, member) = join(config, &others.iter().collect::<Vec<_>>(), addr).await?;
     if cluster != identity.cluster {
-        let why = format!("the servers it knows belong to another cluster, {cluster:032x}, now");
+        let why = format!("the known servers now belong to another cluster ({cluster:032x})");
         return Err(EngineError::Join { why });
     }
     let another = Identity { member, founder: false, ..identity };
@@ -137,8 +139,8 @@ pub(crate) fn lines(config: &EngineConfig, cluster: SharedClusterId) -> Rpcs<Ask
 
 fn lost(path: &std::path::Path, identity: &Identity) -> EngineError {
     let what = format!(
-        "it is missing or empty, but this directory has been member {} of cluster {:032x}: its log and its vote are \
-         lost",
+        "the log is missing or empty, but this directory belongs to member {} of cluster {:032x}; that \
+         member's log and vote are lost",
         identity.member, identity.cluster
     );
     EngineError::damaged(path, what)
@@ -159,14 +161,15 @@ async fn new_identity(config: &EngineConfig, addr: &str, listener: &mut dyn List
     };
     let others: Vec<&String> = met.iter().chain(&config.join).filter(|other| *other != addr).collect();
     if others.is_empty() {
-        let why = format!("{addr} is told to join itself; leave out --join to found a cluster");
+        let why =
+            format!("--join lists only this server's own address ({addr}); omit --join to bootstrap a new cluster");
         return Err(EngineError::Config { why });
     }
     let (cluster, member) = join(config, &others, addr).await?;
     Ok(Identity { cluster, member, home, founder: false })
 }
 
-/// Asks one server after the other until one takes us in.
+/// Sends a join request to each server in turn until one succeeds. Returns the cluster ID and the new member ID.
 async fn join(config: &EngineConfig, others: &[&String], addr: &str) -> Result<(u128, u64), EngineError> {
     let until = Instant::now() + config.timing.join;
     let lines = lines(config, SharedClusterId::default());
@@ -192,15 +195,18 @@ async fn join(config: &EngineConfig, others: &[&String], addr: &str) -> Result<(
         if told.elapsed() >= TOLD_EVERY {
             told = Instant::now();
             let left = until.saturating_duration_since(told).as_secs();
-            warn!("nobody has taken this server in yet ({}); it goes on asking for {left} s", in_words(&heard));
+            warn!("cannot join the cluster yet ({}); retrying for another {left} s", in_words(&heard));
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     let said = in_words(&heard);
-    Err(EngineError::Join { why: format!("within {:?} nobody took it in ({said})", config.timing.join) })
+    Err(EngineError::Join {
+        why: format!("no server accepted the join request within {:?} ({said})", config.timing.join),
+    })
 }
 
-/// The servers behind a name: one of many may be this server itself, or gone.
+/// Resolves a name to all of its addresses, because any single one may be this server or a server that is down. Returns
+/// the name itself unless it has several addresses.
 pub(crate) async fn behind(config: &EngineConfig, name: &str) -> Vec<String> {
     match config.transport.resolve(name).await {
         Ok(found) if found.len() > 1 => found,
@@ -209,7 +215,7 @@ pub(crate) async fn behind(config: &EngineConfig, name: &str) -> Vec<String> {
 }
 
 pub(crate) fn in_words(heard: &BTreeMap<String, String>) -> String {
-    // Some reasons name the address by themselves.
+    // Some errors already include the address, so do not repeat it.
     let said = heard
         .iter()
         .map(|(addr, why)| if why.contains(addr.as_str()) { why.clone() } else { format!("{addr}: {why}") });
@@ -227,21 +233,24 @@ async fn ask_to_join(line: &Rpc<Ask, Response>, config: &EngineConfig, addr: &st
     match line.call(Ask { relayed: false, request }, patience).await {
         Ok(Response::Joined { cluster, member }) => Ok((cluster, member)),
         Ok(Response::Refused(why)) => Err(Objection::Final(why)),
-        Ok(Response::NotLeader { .. }) => Err(Objection::ForNow(format!("it knows no leader; {NO_LEADER}"))),
+        Ok(Response::NotLeader { .. }) => {
+            Err(Objection::ForNow(format!("that server knows of no leader; {NO_LEADER}")))
+        }
         Ok(Response::Unavailable(why)) => Err(Objection::ForNow(format!("{why}; {NO_LEADER}"))),
         Ok(other) => Err(Objection::ForNow(other.unexpected())),
         Err(NoAnswer::NotSent(why) | NoAnswer::Lost(why)) => Err(Objection::ForNow(why)),
     }
 }
 
-/// The state from the newest snapshot, if together with the log it is everything.
+/// Builds the state machine from the newest snapshot. Fails if there is a gap between the snapshot and the log.
 pub(crate) fn open_machine(dir: &DataDir, loaded: &Loaded, mode: WriterMode) -> Result<StateMachine, EngineError> {
     let snapshots = Snapshots::open(dir, mode)?;
     let newest = snapshots.newest()?;
     let covered = newest.as_ref().map(|(_, content)| content.last.index);
     match loaded.purged {
         Some(purged) if covered < Some(purged.index) => {
-            let what = format!("the log begins after entry {}, but no snapshot covers what was before", purged.index);
+            let what =
+                format!("the log starts after entry {}, but no snapshot covers the earlier entries", purged.index);
             Err(EngineError::damaged(dir.path(), what))
         }
         _ => Ok(StateMachine::new(snapshots, newest)),

@@ -17,7 +17,7 @@ use crate::probe::Probed;
 /// servers that fail a health check, and those are the servers that must not be overlooked.
 const DELISTED_GRACE: Duration = Duration::from_secs(30);
 
-/// What one server knows about the addresses behind `--join`.
+/// Tracks the probe results for the `--join` addresses, to decide whether a bootstrap is safe.
 #[derive(Debug)]
 pub(crate) struct BootstrapGuard {
     timeout: Duration,
@@ -58,7 +58,9 @@ impl BootstrapGuard {
         for (addr, probed) in round {
             match probed {
                 Probed::Newcomer => {}
-                Probed::Member(_) => drop(blockers.rejecting.insert(addr, "it has a cluster".to_owned())),
+                Probed::Member(_) => {
+                    drop(blockers.rejecting.insert(addr, "it already belongs to a cluster".to_owned()))
+                }
                 Probed::Rejected(why) => {
                     self.listed.entry(addr.clone()).and_modify(|at| *at = now);
                     blockers.rejecting.insert(addr, why);

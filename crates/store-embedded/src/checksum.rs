@@ -1,17 +1,17 @@
-//! How everything durable is wrapped: a format version, a checksum, a payload.
+//! The on-disk record format: a format version, a checksum and a payload.
 //!
-//! `version: u8 | crc32c: u32 (little endian) | payload`. The checksum also covers the *place* the
-//! record belongs to (its table and key), so that a record found elsewhere is not mistaken.
+//! The layout is `version: u8 | crc32c: u32 (little endian) | payload`. The checksum also covers the record's *place*
+//! (its table and key), so a record that is read from the wrong place fails the check.
 
 use std::fmt;
 
 use serde::{Serialize, de::DeserializeOwned};
 
-/// The format that is written. Older ones would be read; there are none yet.
+/// The format version that this build writes. Older versions would remain readable, but there are none yet.
 pub(crate) const FORMAT: u8 = 1;
 const HEAD: usize = 5;
 
-/// Why a record cannot be used.
+/// The reason why a stored record cannot be decoded.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Unreadable {
     Short(usize),
@@ -20,24 +20,27 @@ pub(crate) enum Unreadable {
     Payload(String),
 }
 
-/// Wraps a value that will be stored at `place`.
+/// Encodes a value as a checksummed record that will be stored at `place`.
 pub(crate) fn seal<T: Serialize>(place: &[u8], value: &T) -> Vec<u8> {
-    close(place, postcard::to_extend(value, vec![FORMAT, 0, 0, 0, 0]).expect("plain data always encodes"))
+    close(
+        place,
+        postcard::to_extend(value, vec![FORMAT, 0, 0, 0, 0]).expect("encoding plain data in memory cannot fail"),
+    )
 }
 
-/// Wraps a payload, whatever it is.
+/// Wraps an arbitrary payload in a checksummed record that will be stored at `place`.
 pub(crate) fn seal_payload(place: &[u8], payload: &[u8]) -> Vec<u8> {
     close(place, [&[FORMAT, 0, 0, 0, 0], payload].concat())
 }
 
-/// Fills in the checksum.
+/// Computes the checksum and writes it into the record's header.
 fn close(place: &[u8], mut record: Vec<u8>) -> Vec<u8> {
     let crc = checksum(place, &record[HEAD..]);
     record[1..HEAD].copy_from_slice(&crc.to_le_bytes());
     record
 }
 
-/// Checks and unwraps what was found at `place`.
+/// Verifies and decodes a record that was read from `place`.
 pub(crate) fn unseal<T: DeserializeOwned>(place: &[u8], record: &[u8]) -> Result<T, Unreadable> {
     if record.len() < HEAD {
         return Err(Unreadable::Short(record.len()));
@@ -60,14 +63,18 @@ fn checksum(place: &[u8], payload: &[u8]) -> u32 {
 impl fmt::Display for Unreadable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Unreadable::Short(len) => write!(f, "it is {len} bytes short of a header"),
+            Unreadable::Short(len) => write!(f, "the record has only {len} bytes, too few for a header"),
             Unreadable::Version(found) => {
-                write!(f, "its format is {found}, this build reads {FORMAT}; was it written by a newer Tenure?")
+                write!(
+                    f,
+                    "the record has format version {found}, but this build reads version {FORMAT}; it may have \
+                     been written by a newer release of Tenure"
+                )
             }
             Unreadable::Checksum { stored, computed } => {
-                write!(f, "its checksum is {computed:08x}, it should be {stored:08x}")
+                write!(f, "checksum mismatch: computed {computed:08x}, stored {stored:08x}")
             }
-            Unreadable::Payload(why) => write!(f, "its payload does not decode: {why}"),
+            Unreadable::Payload(why) => write!(f, "cannot decode the payload: {why}"),
         }
     }
 }

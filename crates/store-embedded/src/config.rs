@@ -1,4 +1,4 @@
-//! How a server is started.
+//! Configuration of an embedded store server.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -16,52 +16,54 @@ use crate::{
     waiting::WaitHook,
 };
 
-/// How a server is started.
+/// Configuration of an embedded store server.
 #[derive(Clone, Debug)]
 pub struct EngineConfig {
-    /// Where its data lies; created if need be. No other process may use it.
+    /// The data directory, created if it does not exist. No other process may use it.
     pub data_dir: PathBuf,
-    /// Its name, for people; no two servers of a cluster have the same.
+    /// The server's human-readable name. It must be unique in the cluster.
     pub name: String,
-    /// Where it listens, `host:port`; port 0 takes a free one.
+    /// The address to listen on, as `host:port`. Port 0 picks a free port.
     pub bind: String,
-    /// Where the others reach it, if that is not where it listens.
+    /// The address that other servers use to reach this one, if it differs from `bind`.
     pub advertise: Option<String>,
-    /// Addresses of servers of the cluster to join. Empty in a fresh directory: found a cluster.
-    /// In a directory with data they are not needed, unless all the others have moved meanwhile.
+    /// Addresses of servers in the cluster to join. If this list and the data directory are both empty, the server
+    /// bootstraps a new cluster. A server that already has data needs the list only if all other servers have changed
+    /// their addresses.
     pub join: Vec<String>,
-    /// With so many fresh servers in sight of each other, this one among them, one of them founds the cluster. All are
-    /// told the same, and `join` names them all.
+    /// Number of fresh servers, including this one, that must see each other before one of them bootstraps the cluster.
+    /// All of them must use the same value, and `join` must list them all.
     pub expect: Option<usize>,
     /// How long an address behind `join` must be silent before a cluster is bootstrapped without it. Default 10
     /// minutes. An address that rejects this server blocks the bootstrap regardless.
     pub bootstrap_timeout: Duration,
-    /// Receives the reason while the start waits to bootstrap or join a cluster.
+    /// Hook that receives the reason while startup is waiting to bootstrap or join a cluster.
     pub waiting: WaitHook,
-    /// Found a new cluster from what is in the directory, because a majority of the old one is lost for good.
+    /// If set, bootstraps a new cluster from the data directory. Used when the old cluster has permanently lost quorum.
     pub recovery: Option<ForcedRecovery>,
-    /// Every duration.
+    /// Timeouts and intervals.
     pub timing: RaftTiming,
-    /// How it reaches others and is reached.
+    /// The network transport for incoming and outgoing connections.
     pub transport: Arc<dyn Transport>,
-    /// What happens when the process must not go on.
+    /// Hook that is called after an error that the process must not survive.
     pub fatal: FatalHook,
-    /// Where the application's frames go; without it they are not taken.
+    /// Destination for incoming application frames. If unset, connections that carry such frames are closed.
     pub app: Option<AppInlet>,
-    /// Where the data directory lies.
+    /// The file system that holds the data directory.
     pub filesystem: Arc<dyn Filesystem>,
-    /// How the log reaches its bytes.
+    /// The storage backend of the Raft log.
     pub log_backend: LogBackend,
-    /// Who runs the disk's work.
+    /// Whether disk I/O runs on threads or, in simulators, on the async runtime.
     pub log_writer: WriterMode,
-    /// A snapshot is taken every so many entries.
+    /// Number of new log entries that triggers a snapshot.
     pub snapshot_entries: u64,
-    /// Or when the log has grown by so many bytes.
+    /// Log growth, in bytes, that also triggers a snapshot.
     pub snapshot_bytes: u64,
 }
 
 impl EngineConfig {
-    /// The defaults: plain TCP, a snapshot every 10,000 entries or 64 MiB, abort on a failing disk.
+    /// Creates a configuration with the defaults: plain TCP, a snapshot every 10,000 entries or 64 MiB, and an abort if
+    /// the disk fails.
     pub fn new(data_dir: impl Into<PathBuf>, name: impl Into<String>, bind: impl Into<String>) -> EngineConfig {
         EngineConfig {
             data_dir: data_dir.into(),
@@ -85,7 +87,7 @@ impl EngineConfig {
         }
     }
 }
-/// What openraft is told of it.
+/// Converts the engine's configuration into openraft's.
 pub(crate) fn raft_config(config: &EngineConfig, cluster: u128) -> Result<openraft::Config, EngineError> {
     let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let timing = &config.timing;
@@ -96,12 +98,12 @@ pub(crate) fn raft_config(config: &EngineConfig, cluster: u128) -> Result<openra
         election_timeout_max: ms(timing.election_max),
         install_snapshot_timeout: 60_000,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(config.snapshot_entries.max(1)),
-        // A follower that lacks more than what is kept gets the snapshot.
+        // A follower that is further behind than the retained log receives a snapshot instead.
         replication_lag_threshold: config.snapshot_entries.max(1) * 2,
         max_in_snapshot_log_to_keep: (config.snapshot_entries / 10).min(1_000),
         quorum_loss_probe_interval: Some(ms(timing.election_max * 2)),
         enable_pre_vote: Some(true),
-        // A restarted leader asks for votes like anybody else.
+        // A restarted leader must win a new election, like any other server.
         enable_leader_restore: Some(false),
         backoff: "50ms 100ms 200ms ..300ms".to_owned(),
         ..openraft::Config::default()

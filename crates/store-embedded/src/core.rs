@@ -1,4 +1,4 @@
-//! One server of the cluster: answers requests itself when it leads, else has the leader do it.
+//! Request handling of one server. The leader handles requests itself; other servers forward them to the leader.
 
 use std::{
     sync::{Arc, Mutex, PoisonError},
@@ -34,17 +34,17 @@ use crate::{
     wire::{Ask, Request, Response},
 };
 
-/// A pause before a request that was surely not served is offered again.
+/// Delay before retrying a request that is known not to have been executed.
 const AGAIN: Duration = Duration::from_millis(20);
 
-/// Everything one server knows and holds.
+/// The shared state of one running server.
 pub(crate) struct Core {
     pub(crate) me: u64,
     pub(crate) cluster: u128,
     pub(crate) name: String,
     pub(crate) addr: String,
     pub(crate) transport: Arc<dyn Transport>,
-    /// Other addresses to try when the members known here have all moved.
+    /// Fallback addresses to try if all known members have changed their addresses.
     pub(crate) hints: Vec<String>,
     pub(crate) raft: Raft,
     pub(crate) shared: Arc<Shared>,
@@ -57,24 +57,25 @@ pub(crate) struct Core {
     pub(crate) members: Members,
     pub(crate) survey: Arc<Survey>,
     pub(crate) started: Instant,
-    /// Wakes the task that looks after the members.
+    /// Wakes the task that maintains the membership.
     pub(crate) nudge: Notify,
-    /// What the leader last said, and when.
+    /// The last status received from the leader, and the time at which it arrived.
     pub(crate) heard: Mutex<Option<(Instant, EngineStatus)>>,
     pub(crate) stopping: watch::Sender<bool>,
 }
 
-/// What became of a proposal.
+/// The result of proposing a log entry.
 pub(crate) enum Proposed {
     Applied(Outcome),
-    /// Surely not proposed: another server leads, or none.
+    /// The entry was definitely not proposed, because this server is not the leader. Holds the leader's address, if
+    /// known.
     Elsewhere(Option<String>),
-    /// Proposed, and then lost sight of.
+    /// The entry was proposed, but it is unknown whether it was committed.
     Unknown(String),
 }
 
 impl Core {
-    /// Writes one entry to the log and waits until it is applied here.
+    /// Proposes one log entry and waits until this server has applied it.
     pub(crate) async fn propose(&self, proposal: Proposal) -> Proposed {
         match tokio::time::timeout(self.timing.commit, self.raft.client_write(proposal)).await {
             Ok(Ok(written)) => Proposed::Applied(written.data),
@@ -82,24 +83,24 @@ impl Core {
                 Proposed::Elsewhere(to.leader_node.map(|node| node.addr))
             }
             Ok(Err(e)) => Proposed::Unknown(e.to_string()),
-            Err(_) => Proposed::Unknown(format!("no quorum confirmed it within {:?}", self.timing.commit)),
+            Err(_) => Proposed::Unknown(format!("a quorum did not confirm the write within {:?}", self.timing.commit)),
         }
     }
 
-    /// What the consensus engine says about itself now.
+    /// Returns openraft's current metrics.
     pub(crate) fn metrics(&self) -> Metrics {
         self.raft.metrics().borrow_watched().clone()
     }
 
-    /// The leadership of this server, once it has applied everything from before it.
+    /// Returns this server's leadership, if it is the leader and has applied all entries from earlier terms.
     pub(crate) fn leadership(&self) -> Option<Leadership> {
         let leader = self.raft.as_leader().ok()?;
         let leadership = leader.to_committed_leader_id();
         (self.shared.mark().leadership() == Some(leadership)).then_some(leadership)
     }
 
-    /// Does a request here if this server leads, else through the leader. What surely was not done
-    /// is offered again for a while; what may have been done never is.
+    /// Executes a request locally if this server is the leader, and forwards it to the leader otherwise. A request that
+    /// definitely had no effect is retried for a while. A request that may have had an effect is never retried.
     pub(crate) async fn lead(&self, request: Request, relayed: bool) -> Response {
         let until = Instant::now() + self.timing.offer;
         loop {
@@ -114,13 +115,16 @@ impl Core {
                 return answer;
             }
             if Instant::now() >= until || *self.stopping.borrow() {
-                return Response::Unavailable("no server leads: there is no quorum, or an election is on".to_owned());
+                return Response::Unavailable(
+                    "the store has no leader: quorum is lost, or an election is in progress".to_owned(),
+                );
             }
             tokio::time::sleep(AGAIN).await;
         }
     }
 
-    /// `None` when the request surely was not done, or may be asked twice.
+    /// Forwards a request to the leader. Returns `None` if it is safe to retry, because the request was definitely not
+    /// executed or is idempotent.
     async fn relay(&self, leader: Option<String>, request: &Request) -> Option<Response> {
         let addr = leader.or_else(|| self.leader_addr()).filter(|addr| *addr != self.addr)?;
         let patience = if request.is_repeatable() { self.timing.rpc } else { self.timing.commit + self.timing.rpc };
@@ -129,7 +133,9 @@ impl Core {
             Ok(Response::NotLeader { .. }) | Err(NoAnswer::NotSent(_)) => None,
             Ok(answer) => Some(answer),
             Err(NoAnswer::Lost(_)) if request.is_repeatable() => None,
-            Err(NoAnswer::Lost(why)) => Some(Response::Unknown(format!("the leader at {addr}: {why}"))),
+            Err(NoAnswer::Lost(why)) => {
+                Some(Response::Unknown(format!("the request to the leader at {addr} failed: {why}")))
+            }
         }
     }
 
@@ -139,7 +145,7 @@ impl Core {
         metrics.membership_config.get_node(&leader).map(|node| node.addr.clone())
     }
 
-    /// Does a request if this server leads.
+    /// Executes a request if this server is the leader.
     pub(crate) async fn here(&self, request: Request) -> Response {
         match request {
             Request::Commit(txn) => self.write(Command::Txn(txn)).await,
@@ -153,7 +159,9 @@ impl Core {
             Request::Join { name, addr } => self.join(name, addr).await,
             Request::Move { member, name, addr } => self.relocate(member, name, addr).await,
             Request::Remove { member } => self.remove(member).await,
-            Request::Read(_) | Request::Status => Response::Unavailable("any server answers this itself".to_owned()),
+            Request::Read(_) | Request::Status => {
+                Response::Unavailable("read and status requests are served locally, not by the leader".to_owned())
+            }
         }
     }
 
@@ -161,23 +169,24 @@ impl Core {
         match self.propose(command.into()).await {
             Proposed::Applied(Outcome::Reply(reply)) => reply.into(),
             Proposed::Applied(Outcome::Stale | Outcome::Nothing) => {
-                Response::Unavailable("it had no effect".to_owned())
+                Response::Unavailable("the command had no effect".to_owned())
             }
             Proposed::Elsewhere(leader) => Response::NotLeader { leader },
             Proposed::Unknown(why) => Response::Unknown(why),
         }
     }
 
-    /// Only with a proof obtained after the receipt: a deposed leader must not promise time.
+    /// Renews a lease. Leadership is confirmed after the request arrives, because a deposed leader must not extend
+    /// leases.
     async fn renew(&self, lease: LeaseId) -> Response {
         let proof = match self.proofs.obtain().await {
             Ok(proof) => proof,
             Err(e) => return e.into(),
         };
         if !self.reach(proof, self.timing.rpc).await {
-            return Response::Unavailable("this server is behind".to_owned());
+            return Response::Unavailable("this server has not caught up with the log".to_owned());
         }
-        // The proof may have come late: another leadership, even of this server, measures by itself.
+        // The confirmation may be stale. A later leadership, even of this same server, tracks its own deadlines.
         if self.leadership() != Some(proof.leader_id) {
             return Response::NotLeader { leader: self.leader_addr() };
         }
@@ -186,11 +195,11 @@ impl Core {
         match renewed {
             Ok(renewal) => Response::Renewed(renewal),
             Err(NotRenewed::Deposed) => Response::NotLeader { leader: self.leader_addr() },
-            Err(NotRenewed::Ending) => Response::Unavailable(format!("the end of {lease} has been proposed")),
+            Err(NotRenewed::Ending) => Response::Unavailable(format!("{lease} is already being expired")),
         }
     }
 
-    /// Every request, from wherever.
+    /// Handles any store request, local or remote.
     pub(crate) async fn answer(&self, Ask { relayed, request }: Ask) -> Response {
         match request {
             Request::Status => Response::Status(Box::new(self.status())),
@@ -206,34 +215,34 @@ impl Core {
         }
     }
 
-    /// What was done through this server is seen by what is read or watched here next.
+    /// Waits until a commit is applied locally, so that later reads and watches on this server see it.
     async fn catch_up_with(&self, answer: &Response) {
         if let Response::Committed(Committed::Done(at)) = answer {
             self.wait(self.timing.rpc, |mark| mark.revision >= *at).await;
         }
     }
 
-    /// A snapshot that is not older than anything acknowledged before the call.
+    /// Performs a linearizable read: the snapshot includes every commit that was acknowledged before the call.
     pub(crate) async fn read(&self, prefixes: &Prefixes) -> Result<Snapshot, Unavailable> {
         self.catch_up().await?;
         Ok(self.shared.look(|applied| applied.state.read(prefixes)))
     }
 
-    /// Brings this server's state up to everything acknowledged before the call.
+    /// Waits until this server has applied every commit that was acknowledged before the call.
     pub(crate) async fn catch_up(&self) -> Result<(), Unavailable> {
         let why = match self.lead(Request::ReadIndex, false).await {
             Response::ReadIndex(index) if self.reach(index, self.timing.offer).await => return Ok(()),
-            Response::ReadIndex(_) => "this server is behind the others".to_owned(),
+            Response::ReadIndex(_) => "this server has not caught up with the leader".to_owned(),
             other => other.unexpected(),
         };
         Err(Unavailable { why })
     }
 
-    /// Makes sure that a watch opened now tells no less than its reader already knows.
+    /// Ensures that a watch opened now does not report older state than its reader has already seen.
     pub(crate) async fn ready_to_watch(&self, from: Option<Revision>) -> Result<(), Unavailable> {
         match from {
             Some(seen) if self.remembers(seen) => Ok(()),
-            // It will begin with a list, and a list is as current as a read.
+            // The watch will start with a full listing, which must be as current as a read.
             _ => self.catch_up().await,
         }
     }
@@ -242,7 +251,7 @@ impl Core {
         self.shared.look(|applied| applied.state.changes_since(seen, &Prefixes::default()).is_some())
     }
 
-    /// Waits until this server has applied up to an entry.
+    /// Waits until this server has applied the given entry. Returns `false` on timeout.
     async fn reach(&self, id: LogId, patience: Duration) -> bool {
         self.wait(patience, |mark| mark.index() >= Some(id.index)).await
     }
@@ -252,7 +261,7 @@ impl Core {
         tokio::time::timeout(patience, progress.wait_for(reached)).await.is_ok_and(|waited| waited.is_ok())
     }
 
-    /// Ends when the server stops.
+    /// Completes when the server shuts down.
     pub(crate) async fn stopped(&self) {
         accept::stopped(self.stopping.subscribe()).await;
     }

@@ -1,4 +1,4 @@
-//! The data directory: whose it is, and that nobody else has it.
+//! The data directory: its exclusive lock, and the identity of the member that owns it.
 
 use std::{
     path::{Path, PathBuf},
@@ -16,18 +16,18 @@ use crate::{
 
 const IDENTITY: &str = "member.id";
 
-/// Who this member is. Written once per directory.
+/// The identity of the member that owns a data directory. Written once per directory.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Identity {
     pub(crate) cluster: u128,
     pub(crate) member: u64,
-    /// Drawn when the directory was first used.
+    /// Random ID of the data directory, generated when it was first used.
     pub(crate) home: u128,
-    /// Whether it founded the cluster (and so may initialise it), or joined one.
+    /// Whether this member bootstrapped the cluster, and so may initialise Raft. `false` if it joined a cluster.
     pub(crate) founder: bool,
 }
 
-/// A data directory that is ours until this is dropped (or the process ends, however it does).
+/// A locked data directory. The lock is released when this value is dropped or the process exits, even by a crash.
 #[derive(Debug)]
 pub(crate) struct DataDir {
     path: PathBuf,
@@ -36,7 +36,7 @@ pub(crate) struct DataDir {
 }
 
 impl DataDir {
-    /// Creates the directory if need be and takes its lock.
+    /// Creates the directory if it does not exist, and locks it.
     pub(crate) fn lock(path: &Path, filesystem: Arc<dyn Filesystem>) -> Result<DataDir, EngineError> {
         match filesystem.take(path).map_err(|e| EngineError::io(path.display(), e))? {
             Some(hold) => Ok(DataDir { path: path.to_owned(), filesystem, _hold: hold }),
@@ -60,7 +60,7 @@ impl DataDir {
         self.path.join(IDENTITY)
     }
 
-    /// Who this directory says we are; `None` in a fresh one.
+    /// Reads the identity file. Returns `None` for a fresh directory.
     pub(crate) fn identity(&self) -> Result<Option<Identity>, EngineError> {
         let path = self.identity_path();
         match self.filesystem.open(&path).and_then(|file| filesystem::read_all(file.as_ref())) {
@@ -72,13 +72,13 @@ impl DataDir {
         }
     }
 
-    /// Makes the names in it durable.
+    /// Syncs the directory, so that created, renamed and removed files survive a power loss.
     pub(crate) fn sync_names(&self) -> Result<(), EngineError> {
         self.filesystem.sync_names(&self.path).map_err(|e| EngineError::io(self.path.display(), e))
     }
 
-    /// Writes down who we are. The log must already carry the same stamp: a directory that knows
-    /// its identity but has no log has lost it.
+    /// Writes the identity file. The log must already carry the matching stamp, because an identity without a log is
+    /// treated as a lost log.
     pub(crate) fn settle(&self, identity: &Identity) -> Result<(), EngineError> {
         let path = self.identity_path();
         let tmp = path.with_extension("tmp");
@@ -99,10 +99,10 @@ impl Identity {
     }
 }
 
-/// A random 128-bit number that is not zero.
+/// Returns a random, non-zero 128-bit ID.
 pub(crate) fn random_id() -> Result<u128, EngineError> {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes)
-        .map_err(|e| EngineError::io("the system's random numbers", std::io::Error::other(e.to_string())))?;
+        .map_err(|e| EngineError::io("the system's random number generator", std::io::Error::other(e.to_string())))?;
     Ok(u128::from_le_bytes(bytes).max(1))
 }

@@ -1,4 +1,4 @@
-//! Datagrams between nodes, for the application: frames, one way, without answers or promises.
+//! Application datagrams between nodes: one-way frames, with no responses and no delivery guarantee.
 
 use std::{
     collections::VecDeque,
@@ -22,23 +22,23 @@ use crate::{
 #[derive(Debug)]
 pub struct AppInbox(mpsc::Receiver<Incoming>);
 
-/// The server's end of an inbox; goes into its configuration.
+/// The sending half of an [`AppInbox`]. Pass it to the server in its configuration.
 #[derive(Clone, Debug)]
 pub struct AppInlet(mpsc::Sender<Incoming>);
 
-/// What comes over a connection.
+/// An event on an incoming application connection.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Incoming {
-    /// A frame.
+    /// A frame was received.
     Frame {
-        /// Names the connection; never used twice in a process.
+        /// ID of the connection, unique within this process.
         line: u64,
-        /// What was sent.
+        /// The frame's payload.
         frame: Vec<u8>,
     },
-    /// The other side has closed the connection, or its kernel has. Nothing more comes over it.
+    /// The peer, or its kernel, closed the connection. No more frames arrive on it.
     Closed {
-        /// Names the connection.
+        /// ID of the connection.
         line: u64,
     },
 }
@@ -46,15 +46,15 @@ pub enum Incoming {
 static LINES: AtomicU64 = AtomicU64::new(0);
 
 impl AppInbox {
-    /// An inbox in which at most `capacity` frames wait. When it is full the senders wait, and drop
-    /// their oldest frames.
+    /// Creates an inbox that buffers at most `capacity` frames. While it is full, senders wait and drop their oldest
+    /// frames.
     pub fn new(capacity: usize) -> (AppInlet, AppInbox) {
         let (inlet, inbox) = mpsc::channel(capacity.max(1));
         (AppInlet(inlet), AppInbox(inbox))
     }
 
-    /// The next frame, or the end of a connection, which comes after all its frames; `None` when the server has
-    /// stopped.
+    /// Returns the next event, or `None` once the server has shut down. A connection's `Closed` event follows all of
+    /// its frames.
     pub async fn next(&mut self) -> Option<Incoming> {
         self.0.recv().await
     }
@@ -73,14 +73,14 @@ impl AppInlet {
                 return Ok(());
             }
         };
-        // A receiver that does not listen any more need not know.
+        // Ignore the error, because an inbox that has been dropped needs no notification.
         drop(self.0.send(Incoming::Closed { line }).await);
         ended
     }
 }
 
-/// Sends frames to one server. It connects by itself, again and again; while it cannot, the oldest
-/// frames are dropped. Dropping it ends it.
+/// Sends frames to one server, reconnecting automatically. While it is disconnected, the oldest queued frames are
+/// dropped. Dropping the sender closes the connection.
 #[derive(Debug)]
 pub struct AppSender(OneWay<Queue>);
 
@@ -105,8 +105,8 @@ struct Frames {
 }
 
 impl AppSender {
-    /// Sends to the server at `addr`, keeping at most `capacity` frames while it cannot. Each time that it has
-    /// connected it calls `opened`: who listens there may have heard nothing yet.
+    /// Creates a sender for the server at `addr`, which queues at most `capacity` frames. Calls `opened` after every
+    /// successful connect, because the receiver may have missed all earlier frames.
     pub fn connect(
         transport: Arc<dyn Transport>,
         addr: impl Into<String>,
@@ -128,7 +128,7 @@ impl AppSender {
         self.0.outbox.push(frame);
     }
 
-    /// How many frames were dropped so far.
+    /// Returns the number of frames dropped so far.
     pub fn dropped(&self) -> u64 {
         self.0.outbox.frames().dropped
     }

@@ -1,5 +1,6 @@
-//! Fresh servers with the same settings probe each other until one of them bootstraps the cluster, or one is found.
-//! [`crate::formation`] chooses the server, and [`crate::bootstrap_guard`] decides whether it may go ahead.
+//! Cluster discovery. Fresh servers with the same settings probe each other until one of them bootstraps the cluster,
+//! or they discover an existing cluster. [`crate::formation`] chooses the server that bootstraps, and
+//! [`crate::bootstrap_guard`] decides whether it may go ahead.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,18 +25,19 @@ use crate::{
     transport::{Listener, Stream},
 };
 
-/// How often a server asks the others.
+/// Interval between rounds of probes.
 const EVERY: Duration = Duration::from_millis(200);
 
-/// How a server begins.
+/// Whether a fresh server bootstraps a cluster or joins one.
 pub(crate) enum Begin {
-    /// It founds the cluster.
+    /// This server bootstraps the cluster.
     Found,
-    /// That server has one already.
+    /// This server joins the existing cluster through the given address.
     Join(String),
 }
 
-/// Waits until a cluster is found, or this server is to bootstrap one. `addr` is this server's advertised address.
+/// Waits until an existing cluster is discovered, or this server is chosen to bootstrap one. `addr` is this server's
+/// advertised address.
 pub(crate) async fn begin(
     config: &EngineConfig,
     (me, addr): (u128, &str),
@@ -77,14 +79,14 @@ async fn look_around(
             }
             return Begin::Found;
         }
-        // A blocked server backs nobody, because the chosen server may not know of the blocking address.
+        // A blocked server withdraws its vote, because the chosen server may not know of the blocking address.
         let backs = formation.card().backs.filter(|_| blockers.is_empty());
         card.send_modify(|card| card.backs = backs);
 
         let here = formation.in_sight(now);
         let reason = reason(here, expect, &blockers, config.bootstrap_timeout);
         config.waiting.report(&reason, &mut reported);
-        // Errors may change with every round.
+        // The errors may differ in every round, so rate-limit the log line unless the number of servers changes.
         let is_new = |(then, text, at): &(usize, String, Instant)| {
             *then != here || *text != reason && now.duration_since(*at) >= TOLD_EVERY
         };
@@ -96,7 +98,7 @@ async fn look_around(
     }
 }
 
-/// Why there is no cluster yet, and what to do about it.
+/// Explains why there is no cluster yet, and what the operator can do about it.
 fn reason(here: usize, expect: usize, blockers: &Blockers, timeout: Duration) -> String {
     let mut sentences = vec![format!("waiting to bootstrap a cluster: {here} of {expect} servers are here")];
     if here < expect {
@@ -127,7 +129,8 @@ struct JoinList<'a> {
 }
 
 impl JoinList<'_> {
-    /// One round: the introductions of the newcomers, and the result for each address or unresolved name.
+    /// Runs one round of probes. Returns the newcomers' introductions, and the result for each address or unresolved
+    /// name.
     async fn probe(&self, guard: &mut BootstrapGuard) -> (Vec<Introduction>, BTreeMap<String, Probed>) {
         let transport = &*self.config.transport;
         let names = self.config.join.iter().filter(|name| *name != self.own_addr);
@@ -181,13 +184,14 @@ async fn answer(listener: &mut dyn Listener, card: &watch::Sender<Introduction>)
                 let card = *card.borrow();
                 tokio::spawn(tokio::time::timeout(FRESH, show(stream, card)));
             }
-            // Out of file descriptors, for instance: the next attempt may do.
+            // The error may be temporary (for example, no free file descriptors), so retry after a pause.
             Err(_) => tokio::time::sleep(EVERY).await,
         }
     }
 }
 
-/// A caller that wants a cluster hears that there is none; a caller that looks for one, too, reads on.
+/// Rejects the handshake because there is no cluster yet, then sends this server's introduction. Only callers that are
+/// also waiting to bootstrap read the introduction.
 async fn show(mut stream: Box<dyn Stream>, card: Introduction) -> io::Result<()> {
     let _hello: Handshake = frame::receive(&mut stream, HELLO_MAX).await?;
     let refused = Some("it has no cluster yet".to_owned());

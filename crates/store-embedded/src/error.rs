@@ -1,42 +1,42 @@
-//! Why a server does not start, and what to do about it.
+//! Errors that prevent a server from starting, with their remedies.
 
 use std::{fmt, io, path::PathBuf};
 
-/// A refusal to start. Nothing was changed on disk unless the text says so.
+/// An error that prevents a server from starting. Nothing was changed on disk unless the message says so.
 #[derive(Debug)]
 pub enum EngineError {
     /// Another process has the data directory open.
     InUse {
-        /// The directory.
+        /// The data directory.
         dir: PathBuf,
     },
-    /// A file is damaged, or a file that must be there is not. It is never repaired by guessing.
+    /// A file is corrupt, or a required file is missing. The server never attempts a repair.
     Damaged {
-        /// The file.
+        /// The affected file.
         file: PathBuf,
-        /// What is wrong with it.
+        /// A description of the problem.
         what: String,
     },
-    /// The operating system refused something.
+    /// An I/O operation failed.
     Io {
-        /// The file or address.
+        /// The file or address on which the operation failed.
         at: String,
-        /// Its answer.
+        /// The underlying error.
         source: io::Error,
     },
     /// The cluster could not be joined.
     Join {
-        /// What each address said.
+        /// The error from each address that was tried.
         why: String,
     },
-    /// A setting contradicts another or the directory.
+    /// A setting conflicts with another setting or with the contents of the data directory.
     Config {
-        /// Which, and what to do.
+        /// A description of the conflict and how to fix it.
         why: String,
     },
-    /// The consensus engine refused to start.
+    /// Raft failed to start.
     Raft {
-        /// Its words.
+        /// The error that openraft reported.
         why: String,
     },
 }
@@ -56,20 +56,21 @@ impl fmt::Display for EngineError {
         match self {
             EngineError::InUse { dir } => write!(
                 f,
-                "{} is in use by another process; stop it, or give this one a data directory of its own",
+                "{} is in use by another process; stop that process, or use a different data directory",
                 dir.display()
             ),
             EngineError::Damaged { file, what } => write!(
                 f,
-                "{}: {what}. Nothing was repaired or cut off, because that could lose acknowledged commits. In a \
-                 cluster: empty its data directory and start it again, and it joins as a new member. If it is the only \
-                 server: restore the directory from a copy",
+                "{}: {what}. Nothing was repaired or truncated, because that could lose acknowledged \
+                 commits. If the cluster has other servers, empty this server's data directory and restart \
+                 it; it joins as a new member. If this is the only server, restore the directory from a \
+                 backup",
                 file.display()
             ),
             EngineError::Io { at, source } => write!(f, "{at}: {source}"),
-            EngineError::Join { why } => write!(f, "the cluster could not be joined: {why}"),
+            EngineError::Join { why } => write!(f, "cannot join the cluster: {why}"),
             EngineError::Config { why } => f.write_str(why),
-            EngineError::Raft { why } => write!(f, "the consensus engine did not start: {why}"),
+            EngineError::Raft { why } => write!(f, "cannot start Raft: {why}"),
         }
     }
 }

@@ -1,24 +1,23 @@
-//! What happens when the disk lies: the process ends.
+//! Handling of disk failures: the process exits.
 //!
-//! After a failed write or fsync the kernel may already have dropped the dirty pages, so a second
-//! fsync that succeeds proves nothing. Going on could acknowledge what is not durable; ending and
-//! recovering from what is on disk cannot.
+//! After a failed write or fsync, the kernel may already have dropped the dirty pages, so a later successful fsync
+//! proves nothing. Continuing could acknowledge data that is not durable. Exiting and recovering from the disk is safe.
 
 use std::{fmt, sync::Arc};
 
-/// Something after which this process must not go on.
+/// An error after which the process must not continue.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Fatal {
-    /// What failed, with its place.
+    /// A description of what failed, and where.
     pub what: String,
 }
 
-/// What to do then. It should not return; if it does (in tests), the store answers nothing more.
+/// The handler for a [`Fatal`] error. It should not return. If it does, as in tests, the store serves no more requests.
 #[derive(Clone)]
 pub struct FatalHook(Arc<dyn Fn(Fatal) + Send + Sync>);
 
 impl FatalHook {
-    /// Calls `hook` when the engine cannot go on.
+    /// Creates a handler that calls `hook` when the engine cannot continue.
     pub fn new(hook: impl Fn(Fatal) + Send + Sync + 'static) -> FatalHook {
         FatalHook(Arc::new(hook))
     }
@@ -29,10 +28,10 @@ impl FatalHook {
 }
 
 impl Default for FatalHook {
-    /// Says what happened and aborts the process.
+    /// Logs the error and aborts the process.
     fn default() -> FatalHook {
         FatalHook::new(|fatal| {
-            tracing::error!("{fatal}; the process ends now and recovers from its disk when it is started again");
+            tracing::error!("{fatal}; aborting, and the server will recover from its disk when it is restarted");
             std::process::abort()
         })
     }

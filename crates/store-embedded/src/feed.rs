@@ -1,4 +1,4 @@
-//! A watch on a connection of its own.
+//! The server side of a remote watch. Each watch has its own connection.
 
 use std::{io, time::Duration};
 
@@ -12,14 +12,14 @@ use crate::{
     wire::{WatchAnswer, WatchAsk},
 };
 
-/// A watch whose reader takes nothing for so long is ended.
+/// A watch is closed if a write to its reader blocks for this long.
 const READER: Duration = Duration::from_secs(10);
-/// So many bytes of changes go in one message.
+/// Target size of the changes in one message, in bytes.
 const PORTION: usize = 1024 * 1024;
-/// A watch says so often that it lives.
+/// Interval between heartbeats on an idle watch.
 pub(crate) const SIGN_OF_LIFE: Duration = Duration::from_millis(500);
 
-/// Opens the watch that the caller asks for, and tells what it hears until either side ends it.
+/// Opens the requested watch, and streams its changes until either side closes it.
 pub(crate) async fn serve(store: &dyn Store, mut stream: Box<dyn Stream>) -> io::Result<()> {
     let WatchAsk { prefixes, from } = tokio::time::timeout(PATIENCE, frame::receive(&mut stream, FRAME_MAX)).await??;
     let (answer, watch): (WatchAnswer, _) = match store.watch(prefixes, from).await {
@@ -58,8 +58,8 @@ async fn write(stream: &mut Box<dyn Stream>, message: Vec<u8>) -> io::Result<()>
     tokio::time::timeout(READER, written).await?
 }
 
-/// A batch in messages of bounded size: a list may be parted anywhere, the rest only where
-/// everything up to a revision is told.
+/// Splits a batch into messages of bounded size. A full listing may be split anywhere; other changes are split only at
+/// the end of a revision.
 fn portions(changes: Vec<Change>, listing: &mut bool) -> Vec<Vec<Change>> {
     let (mut portions, mut portion, mut bytes) = (Vec::new(), Vec::new(), 0);
     for change in changes {

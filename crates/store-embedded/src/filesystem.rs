@@ -1,4 +1,4 @@
-//! Where data directories lie: behind one trait, so that a simulator can lose what was not synced.
+//! A file system abstraction for data directories, so that a simulator can discard writes that were not synced.
 
 use std::{
     fmt::Debug,
@@ -13,52 +13,51 @@ use rustix::{fs::FlockOperation, io::Errno};
 
 const LOCK: &str = "lock";
 
-/// Keeps directories and the files in them, all but the log's (that is the
-/// [`LogBackend`](crate::LogBackend)'s). Calls block.
+/// The file operations on a data directory. The log file is the exception: it uses a [`LogBackend`](crate::LogBackend).
+/// All methods block.
 pub trait Filesystem: Debug + Send + Sync + 'static {
-    /// Creates a directory if need be and takes it for this process, until what is given is dropped
-    /// or the process ends. `None` when another process has it.
+    /// Creates a directory if it does not exist, and locks it until the returned guard is dropped or the process exits.
+    /// Returns `None` if another process holds the lock.
     fn take(&self, dir: &Path) -> io::Result<Option<Box<dyn Hold>>>;
 
-    /// The names in a directory, in any order.
+    /// Lists the file names in a directory, in no particular order.
     fn names(&self, dir: &Path) -> io::Result<Vec<String>>;
 
-    /// Opens a file that is there.
+    /// Opens an existing file.
     fn open(&self, path: &Path) -> io::Result<Arc<dyn FileHandle>>;
 
-    /// Opens an empty file; one that is there is emptied.
+    /// Creates a file, or truncates it if it exists.
     fn create(&self, path: &Path) -> io::Result<Arc<dyn FileHandle>>;
 
-    /// Gives a file another name, in place of the file that has it now.
+    /// Renames a file, replacing `to` if it exists.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
-    /// Removes a name. Who has the file open may go on reading it.
+    /// Unlinks a file. Handles that are already open remain readable.
     fn remove(&self, path: &Path) -> io::Result<()>;
 
-    /// Makes the names in a directory durable. Until then any change of them may be undone by a
-    /// loss of power.
+    /// Syncs a directory's entries. Until then, a power loss may undo the creation, renaming or removal of a file.
     fn sync_names(&self, dir: &Path) -> io::Result<()>;
 }
 
-/// A directory that is ours. Dropping it gives it back.
+/// The lock on a directory. Dropping it releases the lock.
 pub trait Hold: Debug + Send + Sync {}
 
 /// An open file.
 pub trait FileHandle: Debug + Send + Sync {
-    /// How many bytes it has.
+    /// Returns the size of the file in bytes.
     fn size(&self) -> io::Result<u64>;
 
-    /// Fills `out` from a place on; an error if there is less.
+    /// Fills `out` with the bytes at offset `at`. Fails if the file is too short.
     fn read_at(&self, out: &mut [u8], at: u64) -> io::Result<()>;
 
-    /// Writes all of `bytes` from a place on.
+    /// Writes all of `bytes` at offset `at`.
     fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()>;
 
-    /// Makes what was written durable.
+    /// Flushes all earlier writes to disk.
     fn sync(&self) -> io::Result<()>;
 }
 
-/// All bytes of a file.
+/// Reads a whole file into memory.
 pub(crate) fn read_all(file: &dyn FileHandle) -> io::Result<Vec<u8>> {
     let size = usize::try_from(file.size()?).map_err(io::Error::other)?;
     let mut bytes = vec![0; size];
@@ -66,18 +65,18 @@ pub(crate) fn read_all(file: &dyn FileHandle) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Whether something failed for want of what others use now and will give back, space or descriptors.
-/// The disk has not lied then.
+/// Whether an error means that disk space or file descriptors ran out. Such an error can be temporary, and does not
+/// mean that the disk is faulty.
 pub(crate) fn lacks_room(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
         || matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
 }
 
-/// Creates a directory for this user alone, and those above it, if need be. Their names are durable then: all that is
-/// kept in them would go with them.
+/// Creates a directory that only the current user can access, along with any missing parents. Syncs each new directory
+/// entry, because losing one would lose all files below it.
 ///
 /// # Errors
-/// The operating system's.
+/// Returns any error from the operating system.
 pub fn create_dirs(dir: &Path) -> io::Result<()> {
     create_dirs_with(dir, 0o700)
 }
@@ -89,23 +88,23 @@ fn create_dirs_with(dir: &Path, mode: u32) -> io::Result<()> {
     let parent = dir.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     create_dirs_with(parent, 0o777)?;
     match DirBuilder::new().mode(mode).create(dir) {
-        // Somebody else was as quick.
+        // Another process or thread created the directory first.
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists && dir.is_dir() => (),
         created => created?,
     }
     match File::open(parent) {
-        // Some file systems cannot do this for a directory.
+        // Some file systems cannot sync a directory.
         Ok(names) => match names.sync_all() {
             Err(error) if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => Ok(()),
             synced => synced,
         },
-        // Who may write there and not read can only wait for the file system to do it by itself.
+        // Without read permission the parent cannot be synced, so rely on the file system to flush it eventually.
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
         Err(error) => Err(error),
     }
 }
 
-/// The operating system's files.
+/// The operating system's real file system.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct System;
 

@@ -1,7 +1,7 @@
-//! Who founds the cluster, among servers that were all told the same: so many of them, in sight of each other, back
-//! one, and that one begins.
+//! Chooses which of several identically configured servers bootstraps the cluster. The expected number of servers must
+//! see each other and back (vote for) the same server, which then bootstraps.
 //!
-//! There is no deadline: fewer servers than expected found nothing, however long it takes.
+//! There is no timeout: fewer servers than expected never bootstrap a cluster.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,21 +11,21 @@ use std::{
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-/// What was heard longer ago does not count.
+/// Introductions older than this are ignored.
 pub(crate) const FRESH: Duration = Duration::from_secs(1);
-/// A server that is silent for so long is gone, and is backed no more.
+/// A server that has not responded for this long is considered dead and is no longer backed.
 const GONE: Duration = Duration::from_secs(60);
 
-/// What a server without a cluster says of itself.
+/// The message with which a server that has no cluster yet describes itself.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Introduction {
-    /// Drawn at its start.
+    /// A random ID, generated when the server starts.
     pub(crate) id: u128,
-    /// Who shall found the cluster, if it has made up its mind.
+    /// The ID of the server that this one has chosen to bootstrap the cluster, if any.
     pub(crate) backs: Option<u128>,
 }
 
-/// One server's part in it.
+/// One server's state in the choice of the server that bootstraps the cluster.
 #[derive(Debug)]
 pub(crate) struct Formation {
     me: u128,
@@ -35,7 +35,7 @@ pub(crate) struct Formation {
 }
 
 impl Formation {
-    /// So many servers are expected, this one among them.
+    /// Creates the state for server `me`. `expect` is the number of expected servers, including this one.
     pub(crate) fn new(me: u128, expect: usize) -> Formation {
         Formation { me, expect, backs: None, heard: BTreeMap::new() }
     }
@@ -44,12 +44,12 @@ impl Formation {
         Introduction { id: self.me, backs: self.backs }
     }
 
-    /// How many servers are in sight, this one among them.
+    /// Returns the number of servers that responded recently, including this one.
     pub(crate) fn in_sight(&self, now: Instant) -> usize {
         self.fresh(now).len() + 1
     }
 
-    /// Takes in one round of answers. True if this server founds the cluster now.
+    /// Records the responses from one round of probes. Returns `true` if this server should bootstrap the cluster now.
     pub(crate) fn hear(&mut self, cards: impl IntoIterator<Item = Introduction>, now: Instant) -> bool {
         let others = cards.into_iter().filter(|card| card.id != self.me);
         self.heard.extend(others.map(|card| (card.id, (now, card.backs))));
@@ -67,12 +67,14 @@ impl Formation {
         self.heard.get(&id).is_some_and(|(at, _)| now.duration_since(*at) <= GONE)
     }
 
-    /// Backs the lowest of all that are expected, and keeps to it until that one backs another or is gone.
+    /// Backs the server with the lowest ID once all expected servers are visible. The choice stands until the chosen
+    /// server backs another one or is considered dead.
     fn choose(&mut self, now: Instant) {
         if let Some(chosen) = self.backs.filter(|chosen| *chosen != self.me) {
             self.backs = match self.heard.get(&chosen) {
                 Some((at, _)) if now.duration_since(*at) > GONE => None,
-                // Only who has heard of the other one can tell when that is gone.
+                // Follow the switch only to a server that has responded to us, because otherwise we could not detect
+                // its death.
                 Some((_, Some(another))) if *another != chosen && self.knows(*another, now) => Some(*another),
                 Some(_) | None => return,
             };
@@ -84,7 +86,7 @@ impl Formation {
         }
         let lowest = in_sight.first().copied();
         if lowest == Some(self.me) && self.backs != lowest {
-            // A peer that backed this server before it did so itself may have changed its mind since.
+            // Discard older responses: a peer that backed this server before it backed itself may have switched since.
             self.heard.clear();
         }
         self.backs = lowest;
@@ -97,11 +99,11 @@ mod tests {
 
     use super::*;
 
-    /// How often a server asks the others.
+    /// Interval between rounds of probes.
     const ROUND: Duration = Duration::from_millis(200);
 
-    /// Servers that start at these rounds; an answer is lost if `lost` says so. Gives who founded a cluster within
-    /// so many rounds, none of whom hears of the other.
+    /// Simulates servers that start in the given rounds. A response is dropped whenever `lost` returns `true`. Returns
+    /// the servers that bootstrapped a cluster within `rounds` rounds. No server learns that another has bootstrapped.
     fn founders(starts: &[u64], expect: usize, rounds: u64, mut lost: impl FnMut() -> bool) -> Vec<u128> {
         let begin = Instant::now();
         let mut servers: Vec<Formation> = (0..starts.len()).map(|id| Formation::new(id as u128 + 1, expect)).collect();
@@ -137,7 +139,7 @@ mod tests {
             server.hear([dead.card(), Introduction { id: 2, backs: None }, Introduction { id: 3, backs: None }], begin);
             assert_eq!(server.card().backs, Some(1));
         }
-        assert!(!dead.hear([], begin), "it dies before it hears of that");
+        assert!(!dead.hear([], begin), "the server dies before it learns that it was chosen");
         let mut rounds = (1..1_000).map(|round| begin + ROUND * round);
         let founded = rounds.find(|now| {
             let cards = [two.card(), three.card(), late.card()];
@@ -154,7 +156,8 @@ mod tests {
             seed in any::<u64>(),
             percent in 0_u64..60,
         ) {
-            // A generator, because drawn numbers may be all alike: then a hundredth is everything.
+            // Use a seeded generator. Numbers drawn by proptest may all be equal, and a 1 % loss would then drop
+            // everything.
             let mut state = seed;
             let lost = || {
                 state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
@@ -162,7 +165,7 @@ mod tests {
             };
             let founders = founders(&starts, starts.len(), 2_000, lost);
             prop_assert!(founders.len() <= 1, "{:?}", founders);
-            prop_assert!(percent > 20 || founders.len() == 1, "nobody begins");
+            prop_assert!(percent > 20 || founders.len() == 1, "no server bootstrapped");
         }
     }
 }

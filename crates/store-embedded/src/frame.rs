@@ -1,29 +1,29 @@
-//! Messages on a connection: a length, then so many bytes.
+//! Length-prefixed framing of the messages on a connection.
 
 use std::io;
 
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-/// The largest frame between servers and clients. Commits, pieces of snapshots and portions of
-/// watches are much smaller; only a lease with very many keys ends in a large one.
+/// Maximum size of a frame between servers and clients. Commits, snapshot chunks and watch messages are much smaller;
+/// only the end of a lease with very many keys produces a large frame.
 pub(crate) const FRAME_MAX: usize = 72 * 1024 * 1024;
-/// The largest first frame, before either side knows the other.
+/// Maximum size of a handshake frame, which is read before the peer has been identified.
 pub(crate) const HELLO_MAX: usize = 4 * 1024;
-/// The largest frame of the application's own datagrams.
+/// Maximum size of an application datagram, in bytes.
 pub const APP_FRAME_MAX: usize = 4 * 1024 * 1024;
 
 const HEAD: usize = 4;
-/// What a TLS server answers to anything else begins with this and the version's first byte.
+/// The content type of a TLS alert. A TLS server responds to plaintext with this byte, then its major version.
 const TLS_ALERT: u8 = 21;
 
-/// A value as a whole frame, ready to be written.
+/// Encodes a value as a frame, including the length prefix.
 pub(crate) fn encode<T: Serialize>(value: &T) -> io::Result<Vec<u8>> {
     let frame = postcard::to_extend(value, vec![0; HEAD]).map_err(io::Error::other)?;
     finish(frame)
 }
 
-/// Bytes as a whole frame.
+/// Wraps raw bytes in a frame, including the length prefix.
 pub(crate) fn wrap(bytes: &[u8]) -> io::Result<Vec<u8>> {
     let mut frame = Vec::with_capacity(HEAD + bytes.len());
     frame.extend_from_slice(&[0; HEAD]);
@@ -34,13 +34,13 @@ pub(crate) fn wrap(bytes: &[u8]) -> io::Result<Vec<u8>> {
 fn finish(mut frame: Vec<u8>) -> io::Result<Vec<u8>> {
     let len = frame.len() - HEAD;
     if len > FRAME_MAX {
-        return Err(invalid(format!("a frame of {len} bytes; at most {FRAME_MAX} may be sent")));
+        return Err(invalid(format!("cannot send a frame of {len} bytes; the limit is {FRAME_MAX}")));
     }
     frame[..HEAD].copy_from_slice(&(len as u32).to_be_bytes());
     Ok(frame)
 }
 
-/// Reads one frame; `None` when the other side has closed the connection between frames.
+/// Reads one frame. Returns `None` if the peer closed the connection between frames.
 pub(crate) async fn read(from: &mut (impl AsyncRead + Unpin), max: usize) -> io::Result<Option<Vec<u8>>> {
     let mut head = [0; HEAD];
     if from.read(&mut head[..1]).await? == 0 {
@@ -49,16 +49,18 @@ pub(crate) async fn read(from: &mut (impl AsyncRead + Unpin), max: usize) -> io:
     from.read_exact(&mut head[1..]).await?;
     let len = u32::from_be_bytes(head) as usize;
     if head == *b"HTTP" {
-        return Err(invalid("it speaks HTTP: that is an API address; give the peer address".to_owned()));
+        return Err(invalid(
+            "the peer responded with HTTP, so this is an API address; use the peer address".to_owned(),
+        ));
     }
     if head[..2] == [TLS_ALERT, 3] {
-        let why = "it speaks TLS: its cluster has a secret, and this process does not know it";
+        let why = "the peer requires TLS: its cluster has a secret, and this process does not have it";
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
     }
     if len > max {
-        return Err(invalid(format!("a frame claims {len} bytes; at most {max} are taken")));
+        return Err(invalid(format!("received a frame header announcing {len} bytes; the limit is {max}")));
     }
-    // Grows with what arrives, not with what is claimed.
+    // Grow the buffer as data arrives, because the announced length cannot be trusted.
     let mut frame = Vec::new();
     if from.take(len as u64).read_to_end(&mut frame).await? < len {
         return Err(io::ErrorKind::UnexpectedEof.into());
@@ -66,7 +68,7 @@ pub(crate) async fn read(from: &mut (impl AsyncRead + Unpin), max: usize) -> io:
     Ok(Some(frame))
 }
 
-/// Reads one frame and decodes it; a closed connection is an error.
+/// Reads and decodes one frame. A closed connection is an error.
 pub(crate) async fn receive<T: DeserializeOwned>(from: &mut (impl AsyncRead + Unpin), max: usize) -> io::Result<T> {
     let frame = read(from, max).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
     decode(&frame)
@@ -79,7 +81,7 @@ pub(crate) async fn send<T: Serialize>(to: &mut (impl AsyncWrite + Unpin), value
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(frame: &[u8]) -> io::Result<T> {
-    postcard::from_bytes(frame).map_err(|e| invalid(format!("a message does not decode: {e}")))
+    postcard::from_bytes(frame).map_err(|e| invalid(format!("cannot decode a message: {e}")))
 }
 
 fn invalid(why: String) -> io::Error {

@@ -1,6 +1,5 @@
-//! An entry point for fuzzing, and for nothing else: the decoders of bytes that come from a disk or from
-//! another process, as plain functions over bytes. What they decode to is nobody's business outside,
-//! so it comes back encoded again.
+//! Entry points for fuzzing only. They expose the decoders for disk and network data as plain functions over bytes. The
+//! decoded types are private, so the functions return the values re-encoded.
 
 use std::io;
 
@@ -20,11 +19,11 @@ use crate::{
     wire::{Ask, RaftAnswer, RaftAsk, Request, Response, SnapshotAnswer, SnapshotAsk, WatchAnswer, WatchAsk},
 };
 
-/// All frames on a wire, up to its end or to what is wrong with it.
+/// Reads frames from `wire` until its end or the first error.
 pub fn frames(mut wire: &[u8], max: usize) -> (Vec<Vec<u8>>, io::Result<()>) {
     let mut frames = Vec::new();
     loop {
-        // Bytes in memory are there at once.
+        // Reading from a slice never blocks, so the future completes on the first poll.
         match frame::read(&mut wire, max).now_or_never() {
             Some(Ok(Some(frame))) => frames.push(frame),
             Some(Ok(None)) => return (frames, Ok(())),
@@ -34,37 +33,37 @@ pub fn frames(mut wire: &[u8], max: usize) -> (Vec<Vec<u8>>, io::Result<()>) {
     }
 }
 
-/// Bytes as a frame.
+/// Wraps bytes in a frame.
 ///
 /// # Errors
-/// They are too many.
+/// Fails if the bytes exceed the maximum frame size.
 pub fn frame(bytes: &[u8]) -> io::Result<Vec<u8>> {
     frame::wrap(bytes)
 }
 
-/// What a server of that cluster objects to in a caller's first frame.
+/// Returns the reason, if any, why the given member of the given cluster would reject this first frame.
 ///
 /// # Errors
-/// It is no hello.
+/// Fails if the frame is not a handshake.
 pub fn objection(first: &[u8], cluster: u128, member: u64) -> io::Result<Option<String>> {
     frame::decode::<Handshake>(first).map(|hello| hello.objection(cluster, Host::Member(member)))
 }
 
-/// A hello as it would be written here.
+/// Decodes a handshake and encodes it again. Returns `None` if the frame is not a handshake.
 pub fn hello_again(first: &[u8]) -> Option<Vec<u8>> {
     frame::decode::<Handshake>(first).ok().map(|hello| encoded(&hello))
 }
 
-/// A hello for each kind of connection.
+/// Returns an encoded handshake for each kind of connection.
 pub fn hellos(cluster: Option<u128>, member: u64) -> Vec<Vec<u8>> {
     Handshake::all(cluster, member).iter().map(encoded).collect()
 }
 
-/// How many kinds of messages there are.
+/// Number of message kinds that [`message`] can decode.
 pub const KINDS: usize = 10;
 
-/// Decodes a message of one of the [`KINDS`]; none if it is not one. What it says is encoded again,
-/// decoded, and encoded once more: the two are the same.
+/// Decodes a message of one of the [`KINDS`], or returns `None` if it is invalid. Returns the encodings after one and
+/// after two round trips, which must be equal.
 pub fn message(kind: usize, bytes: &[u8]) -> Option<[Vec<u8>; 2]> {
     match kind {
         0 => twice::<Numbered<RaftAsk>>(bytes),
@@ -80,8 +79,7 @@ pub fn message(kind: usize, bytes: &[u8]) -> Option<[Vec<u8>; 2]> {
     }
 }
 
-/// An answer of the store, cut into the messages that it travels in and put together again: both
-/// encoded.
+/// Splits a store response into messages and joins them again. Returns the encodings of the original and of the result.
 pub fn answer_in_pieces(bytes: &[u8]) -> Option<[Vec<u8>; 2]> {
     let answer = postcard::from_bytes::<Response>(bytes).ok()?;
     let whole = encoded(&answer);
@@ -93,7 +91,7 @@ pub fn answer_in_pieces(bytes: &[u8]) -> Option<[Vec<u8>; 2]> {
     Some([whole, encoded(&Response::join(pieces, last))])
 }
 
-/// Some message of each kind that is easily made.
+/// Returns sample messages, each with its kind, for the kinds that are easy to construct.
 pub fn messages() -> Vec<(usize, Vec<u8>)> {
     let entry = tenure_store::Entry {
         key: "flow/a".into(),
@@ -130,18 +128,18 @@ pub fn messages() -> Vec<(usize, Vec<u8>)> {
     ]
 }
 
-/// Reads what was found in the log under an index, and seals it again.
+/// Decodes the log record stored at `index`, and encodes it again.
 ///
 /// # Errors
-/// Why it cannot be used.
+/// Fails if the record is corrupt or cannot be decoded.
 pub fn log_record(index: u64, record: &[u8]) -> Result<Vec<u8>, String> {
     unseal::<Entry>(&index.to_le_bytes(), record).map(|entry| seal(&index.to_le_bytes(), &entry)).map_err(spoken)
 }
 
-/// Reads what was found beside the log under one of the four names, and seals it again.
+/// Decodes a metadata record stored under one of the four keys in [`FACTS`], and encodes it again.
 ///
 /// # Errors
-/// Why it cannot be used.
+/// Fails if the record is corrupt or cannot be decoded.
 pub fn fact_record(fact: usize, record: &[u8]) -> Result<Vec<u8>, String> {
     let place = FACTS[fact % FACTS.len()];
     let again = match fact % FACTS.len() {
@@ -153,30 +151,30 @@ pub fn fact_record(fact: usize, record: &[u8]) -> Result<Vec<u8>, String> {
     again.map_err(spoken)
 }
 
-/// What is kept beside the log.
+/// The keys of the log's metadata table.
 pub const FACTS: [&str; 4] = [VOTE, PURGED, COMMITTED, "stamp"];
 
-/// A command as it is kept in the log under an index.
+/// Encodes a command as the log record for `index`.
 pub fn sealed(index: u64, command: Command) -> Vec<u8> {
     seal_entry(&entry_of(index, command))
 }
 
-/// Any payload under the right checksum for a place in the log: the checksum finds damage, but what it
-/// covers has to be read all the same.
+/// Wraps an arbitrary payload with a valid checksum for `place`, so that fuzzed input gets past the checksum and
+/// reaches the decoder.
 pub fn sealed_anyway(place: &[u8], payload: &[u8]) -> Vec<u8> {
     seal_payload(place, payload)
 }
 
-/// A state as a snapshot's bytes.
+/// Encodes a state as a snapshot file.
 pub fn snapshot(index: u64, state: StoreState) -> Vec<u8> {
     let content = Content { last: log_id(index), membership: snapshot::no_membership(), state };
     snapshot::encode(&content).unwrap_or_default().concat()
 }
 
-/// Reads a snapshot: the state in it, and the snapshot written anew.
+/// Decodes a snapshot. Returns its state and the re-encoded snapshot.
 ///
 /// # Errors
-/// What is wrong with it.
+/// Fails if the snapshot is corrupt or cannot be decoded.
 pub fn read_snapshot(bytes: &[u8]) -> Result<(StoreState, Vec<u8>), String> {
     let content = snapshot::decode(bytes)?;
     let again = snapshot::encode(&content).map_err(|error| error.to_string())?.concat();

@@ -1,5 +1,5 @@
-//! The peer port of a server whose store is kept elsewhere, in a database for instance: the same words as at the
-//! listener of an embedded one, over any store.
+//! The peer port of a server whose store is external, for example in a database. It serves the same protocol as an
+//! embedded server, on top of any store.
 
 use std::{collections::BTreeMap, fmt, future::pending, io, sync::Arc};
 
@@ -17,27 +17,26 @@ use crate::{
     wire::{Ask, Request, Response},
 };
 
-const NO_PLACE: &str = "the servers of this cluster keep their store elsewhere; start this one with the same --store as \
-                        they have, and without --join";
-const NO_MEMBERS: &str = "the servers of this cluster keep their store elsewhere; there are no members to change";
+const NO_PLACE: &str =
+    "this cluster uses an external store; start this server with the same --store as the others, and without --join";
+const NO_MEMBERS: &str = "this cluster uses an external store, so it has no Raft members to change";
 
-/// What a server answers from. A [`Remote`](crate::Remote) is its client.
+/// Serves the peer protocol on top of any store. [`Remote`](crate::Remote) is the client.
 pub struct Gate {
-    /// The store.
+    /// The store to serve.
     pub store: Arc<dyn Store>,
-    /// The cluster's id, which is never zero. When it changes, all connections end, and clients of the former cluster
-    /// are refused. So it has to change here before the store answers for another cluster.
+    /// The cluster ID, which is never zero. When it changes, all connections are closed and clients of the old cluster
+    /// are rejected. It must therefore be updated before the store starts serving another cluster's data.
     pub cluster: watch::Receiver<u128>,
-    /// All servers there are, this one too: their names by their addresses. Asked for each status.
+    /// Returns the names of all servers, including this one, keyed by address. Called for each status request.
     pub servers: Box<dyn Fn() -> BTreeMap<String, String> + Send + Sync>,
-    /// Where the application's frames go.
+    /// Destination for incoming application frames.
     pub app: AppInlet,
-    /// Called whenever another server has said that there is more to read ([`Notifier`](crate::Notifier)). It has to
-    /// return at once.
+    /// Called when another server reports new data in the store (see [`Notifier`](crate::Notifier)). It must not block.
     pub more: Box<dyn Fn() + Send + Sync>,
 }
 
-/// A gate that takes connections. Dropping it ends them all; [`OpenGate::close`] waits for that.
+/// A gate that is accepting connections. Dropping it closes them all; [`OpenGate::close`] also waits for that.
 #[derive(Debug)]
 #[must_use = "dropping it closes the gate"]
 pub struct OpenGate {
@@ -46,12 +45,12 @@ pub struct OpenGate {
 }
 
 impl OpenGate {
-    /// Ends all connections, and frees the address.
+    /// Closes all connections and releases the listening address.
     pub async fn close(self) {
         let OpenGate { stopping, task } = self;
         drop(stopping);
         if let Err(e) = task.await {
-            tracing::warn!("the peer port was not closed in order: {e}");
+            tracing::warn!("the peer port did not close cleanly: {e}");
         }
     }
 }
@@ -63,7 +62,7 @@ impl fmt::Debug for Gate {
 }
 
 impl Gate {
-    /// Takes connections; must be called within a tokio runtime.
+    /// Starts accepting connections. Must be called from within a Tokio runtime.
     pub fn open(self, listener: Box<dyn Listener>) -> OpenGate {
         let (gate, stopping) = (Arc::new(self), watch::Sender::new(false));
         let receive = move |stream| Arc::clone(&gate).receive(stream);
@@ -76,18 +75,18 @@ impl Gate {
         let welcomed = handshake::welcome(&mut stream, cluster, Host::Gate);
         let channel = tokio::time::timeout(handshake::PATIENCE, welcomed).await??;
         tokio::select! {
-            // An answer that is there may be the other cluster's.
+            // Check the cluster ID first, because a pending response may already contain the new cluster's data.
             biased;
-            () = self.is_another_than(cluster) => Err(io::Error::other("the cluster has begun anew")),
+            () = self.is_another_than(cluster) => Err(io::Error::other("the cluster was replaced by a new one")),
             ended = self.serve(channel, stream) => ended,
         }
     }
 
-    /// Ends when the cluster is another one.
+    /// Completes when the cluster ID differs from `cluster`.
     async fn is_another_than(&self, cluster: u128) {
         let mut now = self.cluster.clone();
         if now.wait_for(|now| *now != cluster).await.is_err() {
-            // Nobody is there who could change it.
+            // The sender has been dropped, so the ID can never change.
             pending().await
         }
     }
@@ -104,7 +103,7 @@ impl Gate {
             Channel::Watch => feed::serve(&*self.store, stream).await,
             Channel::App => self.app.clone().take(stream).await,
             Channel::More => notifier::hear(stream, &self.more).await,
-            // They were refused.
+            // Unreachable in practice: the handshake rejects these channels.
             Channel::Raft { .. } | Channel::Snapshot { .. } => Ok(()),
         }
     }
@@ -132,7 +131,7 @@ impl Gate {
         }
     }
 
-    /// Nobody leads or votes here, and every server is as good as any other.
+    /// Builds a status without a leader, in which all servers are equal, because an external store has no elections.
     fn status(&self) -> EngineStatus {
         let member = |(addr, name)| MemberStatus { id: 0, name, addr, voter: true, reachable: None };
         EngineStatus {

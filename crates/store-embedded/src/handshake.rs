@@ -1,4 +1,5 @@
-//! The first words on a connection: who calls, what for, and whether it is the right cluster.
+//! The handshake that opens every connection. It states the connection's purpose and checks that both sides belong to
+//! the same cluster.
 
 use std::{
     collections::BTreeMap,
@@ -19,34 +20,34 @@ use crate::{
 };
 
 const MAGIC: [u8; 4] = *b"TNRE";
-/// Rises with every change of the messages that an older build would misread.
+/// The protocol version. Increment it for any message change that an older build would misread.
 const PROTOCOL: u16 = 1;
-/// How long a caller may take to say what it wants.
+/// Maximum time to wait for a caller's handshake or watch request.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(2);
 
-/// What a connection is for.
+/// The purpose of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Channel {
-    /// Consensus messages for this member, and no other that may have taken its address.
+    /// Raft messages for member `to`. Another member that has taken over its address rejects them.
     Raft { to: u64 },
-    /// A snapshot for this member, in pieces.
+    /// A snapshot for member `to`, sent in chunks.
     Snapshot { to: u64 },
-    /// Requests and answers of the store.
+    /// Store requests and responses.
     Store,
-    /// One watch.
+    /// A single watch.
     Watch,
-    /// Frames for the application.
+    /// Application datagrams.
     App,
-    /// Empty frames: there is more to read in the store that the servers share.
+    /// Empty frames, each of which signals new data in the external store that the servers share.
     More,
 }
 
-/// Who is called.
+/// The kind of server that receives a handshake.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Host {
-    /// This member, which keeps a part of the store.
+    /// A member of the embedded store, with its ID.
     Member(u64),
-    /// A server whose store is kept elsewhere.
+    /// A server that uses an external store.
     Gate,
 }
 
@@ -63,32 +64,33 @@ impl Channel {
     }
 }
 
-/// The cluster that one belongs to: known from the start, or learnt from the first server that
-/// answers, and from then on nobody else is listened to.
+/// The ID of the cluster that this process belongs to. It is either known at startup or learnt from the first server
+/// that responds. Once it is set, servers of other clusters are rejected.
 pub(crate) type SharedClusterId = Arc<OnceLock<u128>>;
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Handshake {
     magic: [u8; 4],
     protocol: u16,
-    /// The cluster that the caller belongs to; a newcomer knows none yet.
+    /// The caller's cluster ID, or `None` if it has not joined a cluster yet.
     pub(crate) cluster: Option<u128>,
     pub(crate) channel: Channel,
 }
 
-/// The other side's consent, or why not.
+/// The response to a handshake: the server's cluster ID and, if it rejects the connection, the reason.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Welcome {
     pub(crate) cluster: u128,
     pub(crate) refused: Option<String>,
 }
 
-/// Reaches other processes: a transport, and how long it may take.
+/// Opens connections to other processes over a transport, with a connect timeout.
 #[derive(Clone, Debug)]
 pub(crate) struct Dialer {
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) deadline: Duration,
-    /// Connections live here, whichever task asks for them: a caller's own runtime may be busy, or end.
+    /// The runtime that runs all connections. The caller's own runtime is not used, because it may be busy or shut
+    /// down.
     pub(crate) runtime: Handle,
     complaints: Complaints,
     rejections: Arc<Mutex<LastRejections>>,
@@ -97,20 +99,20 @@ pub(crate) struct Dialer {
 /// The latest handshakes that were rejected, each with its time.
 #[derive(Debug, Default)]
 pub(crate) struct LastRejections {
-    /// For any reason, as `address: reason`.
+    /// The latest rejection of any kind, as `address: reason`.
     pub(crate) any: Option<(Instant, String)>,
-    /// By a server of another cluster: its address.
+    /// The address of the latest server that rejected this process because it belongs to another cluster.
     pub(crate) other_cluster: Option<(Instant, String)>,
 }
 
-/// Who refuses this process for a reason that does not pass by itself, and when that was told last.
+/// The addresses that reject this process for a permanent reason, each with the time of the last warning about it.
 type Complaints = Arc<Mutex<BTreeMap<String, Instant>>>;
 
-/// How often it is told.
+/// Minimum interval between warnings about the same address.
 const TOLD_EVERY: Duration = Duration::from_secs(60);
 
 impl Dialer {
-    /// Connections live on the current runtime.
+    /// Creates a dialer whose connections run on the current runtime.
     pub(crate) fn new(transport: Arc<dyn Transport>, deadline: Duration) -> Dialer {
         let (complaints, rejections) = Default::default();
         Dialer { transport, deadline, runtime: Handle::current(), complaints, rejections }
@@ -124,7 +126,7 @@ impl Dialer {
         self.rejections().any = Some((Instant::now(), format!("{addr}: {why}")));
     }
 
-    /// Connects and introduces us.
+    /// Connects to `addr` and performs the handshake.
     pub(crate) async fn dial(
         &self,
         addr: &str,
@@ -155,7 +157,7 @@ impl Dialer {
         let mut told = self.complaints.lock().unwrap_or_else(PoisonError::into_inner);
         if told.get(addr).is_none_or(|at| at.elapsed() >= TOLD_EVERY) {
             told.insert(addr.to_owned(), Instant::now());
-            warn!("{addr} cannot be talked to: {why}");
+            warn!("cannot connect to {addr}: {why}");
         }
     }
 
@@ -174,18 +176,21 @@ impl Dialer {
                 let why = "it belongs to another cluster";
                 self.note_rejection(addr, why);
                 self.rejections().other_cluster = Some((Instant::now(), addr.to_owned()));
-                self.complain(addr, &format!("{why}; if this process's own was founded anew, start the process again"));
+                self.complain(
+                    addr,
+                    &format!("{why}; if this node's cluster was bootstrapped again from scratch, restart this node"),
+                );
                 Err(io::Error::new(io::ErrorKind::ConnectionRefused, format!("{addr}: {why}")))
             }
             Some(why) => {
                 self.note_rejection(addr, &why);
-                Err(io::Error::new(io::ErrorKind::ConnectionRefused, format!("{addr} refused: {why}")))
+                Err(io::Error::new(io::ErrorKind::ConnectionRefused, format!("{addr} rejected the connection: {why}")))
             }
         }
     }
 }
 
-/// Reads a caller's hello and answers it. An error means that the connection is of no use.
+/// Reads a caller's handshake and responds to it. After an error, the connection must be dropped.
 pub(crate) async fn welcome(stream: &mut Box<dyn Stream>, cluster: u128, host: Host) -> io::Result<Channel> {
     let hello: Handshake = frame::receive(stream, HELLO_MAX).await?;
     let refused = hello.objection(cluster, host);
@@ -197,17 +202,17 @@ pub(crate) async fn welcome(stream: &mut Box<dyn Stream>, cluster: u128, host: H
 }
 
 impl Welcome {
-    /// Where the cluster's id would be: it never is zero.
+    /// The cluster ID sent by a server that has no cluster yet. A real ID is never zero.
     pub(crate) const NO_CLUSTER: u128 = 0;
 }
 
 impl Handshake {
-    /// Of somebody who looks for a cluster.
+    /// Returns the handshake of a process that is looking for a cluster.
     pub(crate) fn of_newcomer() -> Handshake {
         Handshake { magic: MAGIC, protocol: PROTOCOL, cluster: None, channel: Channel::Store }
     }
 
-    /// One for each kind of connection.
+    /// Returns one handshake for each kind of connection.
     pub(crate) fn all(cluster: Option<u128>, to: u64) -> Vec<Handshake> {
         let channels = [
             Channel::Raft { to },
@@ -222,10 +227,13 @@ impl Handshake {
 
     pub(crate) fn objection(&self, cluster: u128, host: Host) -> Option<String> {
         if self.magic != MAGIC {
-            return Some("this is a Tenure peer port; the caller speaks something else".to_owned());
+            return Some("this is a Tenure peer port, but the caller uses another protocol".to_owned());
         }
         if self.protocol != PROTOCOL {
-            return Some(format!("the caller speaks protocol {}, this server {PROTOCOL}", self.protocol));
+            return Some(format!(
+                "the caller uses protocol version {}, but this server uses version {PROTOCOL}",
+                self.protocol
+            ));
         }
         if self.cluster.is_some_and(|theirs| theirs != cluster) {
             return Some("this server belongs to another cluster".to_owned());
@@ -235,9 +243,11 @@ impl Handshake {
                 Some(format!("this is member {member}, not member {to}"))
             }
             (Channel::Raft { .. } | Channel::Snapshot { .. }, Host::Gate) => {
-                Some("this server keeps its store elsewhere, and has no vote".to_owned())
+                Some("this server uses an external store and is not a Raft member".to_owned())
             }
-            (Channel::More, Host::Member(_)) => Some("this server keeps its own part of the store".to_owned()),
+            (Channel::More, Host::Member(_)) => {
+                Some("this server uses the embedded store, not an external store".to_owned())
+            }
             (Channel::Raft { .. } | Channel::Snapshot { .. }, Host::Member(_))
             | (Channel::More, Host::Gate)
             | (Channel::Store | Channel::Watch | Channel::App, _) => None,

@@ -1,8 +1,8 @@
-//! The time of leases. It is in the leader's memory only: keeping a lease alive writes nothing.
+//! Lease deadlines. They exist only in the leader's memory, so renewing a lease writes nothing.
 //!
-//! The grantor must not count faster than it may: it measures with the monotonic clock, gives
-//! every lease a full time when it begins to lead, and adds what it slept through itself. An end
-//! is proposed with the leadership that measured it, and is void under any other.
+//! A lease must never expire early. The leader therefore uses the monotonic clock, gives every lease a full TTL when it
+//! is elected, and extends all deadlines by any time for which it was stalled. An expiry is proposed together with the
+//! leadership that measured it, and has no effect under any other leadership.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,10 +15,10 @@ use tokio::time::Instant;
 
 use crate::raft::Leadership;
 
-/// So many ends are proposed per look, so that a mass expiry does not flood the log.
+/// Maximum number of expiries proposed per scan, so that a mass expiry does not flood the log.
 const ENDS_PER_SCAN: usize = 16;
 
-/// The deadlines of one leader.
+/// Tracks the lease deadlines while this server is the leader.
 #[derive(Debug, Default)]
 pub(crate) struct Lessor(Mutex<LeaseTable>);
 
@@ -26,17 +26,17 @@ pub(crate) struct Lessor(Mutex<LeaseTable>);
 struct LeaseTable {
     leadership: Option<Leadership>,
     deadlines: BTreeMap<LeaseId, Instant>,
-    /// Their end has been proposed: renewing them now would be a lie.
+    /// Leases whose expiry has been proposed. They must not be renewed, because the expiry may still commit.
     ending: BTreeSet<LeaseId>,
     scanned: Option<Instant>,
 }
 
-/// Why a renewal cannot be answered.
+/// The reason why a renewal cannot be processed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum NotRenewed {
-    /// The end of the lease has been proposed.
+    /// The lease's expiry has already been proposed.
     Ending,
-    /// The proof is of a leadership that is over, even if this server leads again.
+    /// The confirmed leadership has since ended, even if this server has been elected again.
     Deposed,
 }
 
@@ -45,7 +45,7 @@ impl Lessor {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// This server does not lead (any more): it measures nothing.
+    /// Discards all deadlines. Called when this server is not the leader.
     pub(crate) fn rest(&self) {
         let mut book = self.book();
         if book.leadership.is_some() {
@@ -53,8 +53,8 @@ impl Lessor {
         }
     }
 
-    /// Renews a lease, in the name of a leadership that was just proved. `state` must be as new as
-    /// that proof.
+    /// Renews a lease under a leadership that a quorum has just confirmed. `state` must be at least as recent as that
+    /// confirmation.
     pub(crate) fn renew(
         &self,
         lease: LeaseId,
@@ -74,8 +74,8 @@ impl Lessor {
         Ok(Renewal::Alive { committed: state.revision() })
     }
 
-    /// Looks for leases whose time seems over. Nothing is decided yet: the caller proves its
-    /// leadership first and then asks [`Lessor::end`].
+    /// Returns leases that appear to have expired. The result is provisional: the caller must confirm its leadership
+    /// and then call [`Lessor::begin_expiry`].
     pub(crate) fn scan(
         &self,
         leadership: Leadership,
@@ -92,7 +92,7 @@ impl Lessor {
         book.due(now).take(ENDS_PER_SCAN).collect()
     }
 
-    /// Of these leases, those whose end may be proposed now; from now on they are not renewed.
+    /// Returns those of `leases` whose expiry may be proposed now, and rejects their renewals from now on.
     pub(crate) fn end(&self, leadership: Leadership, leases: &[LeaseId], now: Instant) -> Vec<LeaseId> {
         let mut book = self.book();
         if book.leadership != Some(leadership) {
@@ -103,7 +103,7 @@ impl Lessor {
         over
     }
 
-    /// The end was surely not proposed after all.
+    /// Allows renewals again for a lease whose expiry was definitely not proposed.
     pub(crate) fn spare(&self, leadership: Leadership, lease: LeaseId) {
         let mut book = self.book();
         if book.leadership == Some(leadership) {
@@ -113,8 +113,8 @@ impl Lessor {
 }
 
 impl LeaseTable {
-    /// A new leadership knows nothing of the old one's measurements: everybody has full time. An
-    /// older one than the book's is over, and changes nothing (false).
+    /// Switches the table to `leadership`. A new leadership gives every lease a full TTL, because it cannot know the
+    /// old deadlines. Returns `false`, and changes nothing, if `leadership` is older than the table's.
     fn lead(&mut self, leadership: Leadership, state: &StoreState, now: Instant) -> bool {
         match self.leadership {
             Some(current) if current == leadership => return true,
@@ -134,12 +134,13 @@ impl LeaseTable {
         self.ending.retain(|lease| state.ttl(*lease).is_some());
     }
 
-    /// While this process stood still, nobody could renew. That time does not count.
+    /// Extends all deadlines by the time for which this process was stalled, because no holder could renew in that
+    /// time.
     fn forgive_a_stall(&mut self, now: Instant, patience: Duration) {
         let stall = self.scanned.map_or(Duration::ZERO, |then| now.saturating_duration_since(then));
         self.scanned = Some(now);
         if stall > patience {
-            tracing::info!("this server stood still for {stall:?}; every lease has so much longer");
+            tracing::info!("this server was stalled for {stall:?}; extending all leases by that time");
             self.deadlines.values_mut().for_each(|deadline| *deadline = later(*deadline, stall));
         }
     }
@@ -150,7 +151,7 @@ impl LeaseTable {
     }
 }
 
-/// A time to live may be absurdly long.
+/// Adds a TTL to an instant. The TTL is capped, because a very large one would overflow.
 fn later(from: Instant, by: Duration) -> Instant {
     const CENTURY: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
     from + by.min(CENTURY)
@@ -175,7 +176,7 @@ mod tests {
         (state, lease)
     }
 
-    /// Looks every half second, as a server that does not stand still would.
+    /// Scans every half second, like a server that is not stalled.
     fn scan_until(lessor: &Lessor, term: u64, state: &StoreState, from: Instant, until: Instant) -> Vec<LeaseId> {
         let mut now = from;
         while now < until {
@@ -254,7 +255,7 @@ mod tests {
         let now = start + TTL;
         assert_eq!(lessor.scan(leadership(3), &state, now, PATIENCE), [lease]);
         assert_eq!(lessor.end(leadership(3), &[lease], now), [lease]);
-        // Nor does it revive what is about to end.
+        // The older leadership also cannot renew a lease that is being expired.
         assert_eq!(lessor.renew(lease, leadership(1), &state, now), Err(NotRenewed::Deposed));
         assert_eq!(lessor.renew(lease, leadership(3), &state, now), Err(NotRenewed::Ending));
     }

@@ -1,4 +1,4 @@
-//! The one port: other servers, clients of the store and the application all come in here.
+//! The peer port. This single port accepts connections from other servers, store clients and the application.
 
 use std::{io, sync::Arc};
 
@@ -13,7 +13,7 @@ use crate::{
     transport::{Listener, Stream},
 };
 
-/// What a connection may need.
+/// The state that the handler of a connection needs.
 #[derive(Clone)]
 pub(crate) struct Listening {
     pub(crate) core: Arc<Core>,
@@ -21,7 +21,7 @@ pub(crate) struct Listening {
 }
 
 impl Listening {
-    /// Takes connections until the server stops.
+    /// Accepts connections until the server shuts down.
     pub(crate) async fn open(self, listener: Box<dyn Listener>) {
         accept(listener, self.core.stopping.subscribe(), |stream| self.clone().receive(stream)).await;
     }
@@ -46,7 +46,7 @@ impl Listening {
                 Some(app) => app.take(stream).await,
                 None => Ok(()),
             },
-            // It was refused.
+            // Unreachable in practice: the handshake rejects this channel.
             Channel::More => Ok(()),
         }
     }

@@ -1,7 +1,6 @@
-//! Consensus between servers: openraft's messages over our connections.
+//! The Raft network layer: carries openraft's messages between servers.
 //!
-//! Beats, log entries and snapshots have connections of their own, so that a large entry never
-//! delays a beat.
+//! Heartbeats, log entries and snapshots use separate connections, so that a large entry never delays a heartbeat.
 
 use std::{future::Future, io, sync::Arc, time::Duration};
 
@@ -34,10 +33,10 @@ type RpcResult<T> = Result<T, RPCError<Types>>;
 type Snapshot = openraft::alias::SnapshotOf<Types, SnapshotFile>;
 
 const PIECE: usize = 256 * 1024;
-/// Installing reads, checks and renames a file, and swaps the state.
+/// Maximum time for a follower to install a snapshot: to read, verify and rename the file, and replace its state.
 const INSTALL: Duration = Duration::from_secs(30);
 
-/// Makes a peer for each member and purpose.
+/// The network factory. openraft uses it to create a [`Peer`] for each member and purpose.
 #[derive(Clone)]
 pub(crate) struct Peers {
     pub(crate) dialer: Dialer,
@@ -45,11 +44,11 @@ pub(crate) struct Peers {
     pub(crate) shared: Arc<Shared>,
     pub(crate) survey: Arc<Survey>,
     pub(crate) timing: RaftTiming,
-    /// Who reads the files that are sent.
+    /// Selects where snapshot files are read before they are sent.
     pub(crate) mode: WriterMode,
 }
 
-/// Another server, as consensus sees it.
+/// The Raft client for one other server.
 pub(crate) struct Peer {
     peers: Peers,
     target: u64,
@@ -74,7 +73,7 @@ impl RaftNetworkFactory<Types> for Peers {
 }
 
 impl Peers {
-    /// Where the member is now: it may have moved since the connection was first made.
+    /// Returns the member's current address, which may have changed since the first connection.
     fn address(&self, target: u64, known: &Member) -> String {
         let recorded = self.shared.look(|applied| applied.membership.get_node(&target).unwrap_or(known).addr.clone());
         self.survey.address(target, recorded)
@@ -115,7 +114,7 @@ impl Peer {
     }
 }
 
-/// Waits for the answer as long as there are signs of life.
+/// Waits for the response to a snapshot. Fails if neither a response nor a heartbeat arrives within `silence`.
 async fn verdict(stream: &mut Box<dyn Stream>, silence: Duration) -> io::Result<SnapshotAnswer> {
     loop {
         let message = within(silence, frame::read(stream, HELLO_MAX)).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
@@ -130,7 +129,7 @@ async fn within<T>(deadline: Duration, work: impl Future<Output = io::Result<T>>
 }
 
 fn confused<T>() -> RpcResult<T> {
-    Err(NetworkError::from_string("the answer was to another question").into())
+    Err(NetworkError::from_string("the response type does not match the request").into())
 }
 
 impl RaftNetworkV2<Types> for Peer {
@@ -141,7 +140,7 @@ impl RaftNetworkV2<Types> for Peer {
         rpc: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> RpcResult<AppendEntriesResponse<Types>> {
-        // openraft bounds a beat itself; entries may take as long as a disk takes.
+        // openraft applies its own timeout to heartbeats. Entries need a longer one, because they wait for the disk.
         let deadline = option.hard_ttl().max(self.peers.timing.rpc);
         match self.ask(RaftAsk::Append(rpc), deadline).await? {
             RaftAnswer::Append(answer) => Ok(answer),
@@ -192,7 +191,7 @@ impl RaftNetworkV2<Types> for Peer {
     }
 }
 
-/// Answers one consensus message.
+/// Handles one incoming Raft message.
 pub(crate) async fn answer(raft: Raft, ask: RaftAsk) -> RaftAnswer {
     fn failed(e: impl ToString) -> RaftAnswer {
         RaftAnswer::Failed(e.to_string())
@@ -207,7 +206,7 @@ pub(crate) async fn answer(raft: Raft, ask: RaftAsk) -> RaftAnswer {
     }
 }
 
-/// Takes a snapshot from its connection and installs it.
+/// Receives a snapshot from a connection and installs it.
 pub(crate) async fn take_snapshot(
     mut stream: Box<dyn Stream>,
     raft: Raft,
@@ -231,8 +230,8 @@ pub(crate) async fn take_snapshot(
     frame::send(&mut to, &answer).await
 }
 
-/// Says now and then that the work goes on: the sender replicates nothing else to this member
-/// meanwhile, and must not wait for one that has lost its power.
+/// Runs `work` while sending periodic heartbeats. The leader replicates nothing else to this member in the meantime, so
+/// it must be able to detect that the member has lost power.
 async fn with_signs_of_life<T>(
     to: &mut (impl AsyncWrite + Unpin),
     work: impl Future<Output = io::Result<T>>,

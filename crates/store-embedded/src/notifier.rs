@@ -1,5 +1,5 @@
-//! Word from one server to the others that there is more to read where they all read: they look at once, and not only
-//! when it is time to.
+//! Notifications between servers that share an external store. A notification makes the other servers read new data
+//! immediately instead of at their next poll.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,25 +15,26 @@ use crate::{
     transport::{Stream, Transport},
 };
 
-/// Tells other servers that there is more. It keeps a connection to each, and makes it again and again. Each new one
-/// begins with a word, whatever was told before; words that wait to be sent are one. Dropping it ends them all.
+/// Notifies other servers of new data in the store. It keeps a connection to each server and reconnects automatically.
+/// Every new connection starts with a notification, and pending notifications are merged into one. Dropping the
+/// notifier closes all connections.
 #[derive(Debug)]
 pub struct Notifier {
     transport: Arc<dyn Transport>,
     servers: Mutex<BTreeMap<String, OneWay<More>>>,
 }
 
-/// Holds at most one word that has not left yet.
+/// An outbox that holds at most one unsent notification.
 #[derive(Debug, Default)]
 struct More(Notify);
 
 impl Notifier {
-    /// A notifier that knows no server yet.
+    /// Creates a notifier with no servers.
     pub fn new(transport: Arc<dyn Transport>) -> Notifier {
         Notifier { transport, servers: Mutex::default() }
     }
 
-    /// Tells the servers at these addresses from now on, and no others; must be called within a tokio runtime.
+    /// Replaces the set of servers to notify. Must be called from within a Tokio runtime.
     pub fn keep(&self, addrs: BTreeSet<String>) {
         let mut servers = self.servers();
         let mut former = mem::take(&mut *servers);
@@ -46,7 +47,7 @@ impl Notifier {
         *servers = addrs.into_iter().map(connected).collect();
     }
 
-    /// Says that there is more, and returns at once.
+    /// Notifies all servers of new data, without blocking.
     pub fn tell(&self) {
         for server in self.servers().values() {
             server.outbox.0.notify_one();
@@ -61,7 +62,7 @@ impl Notifier {
 impl Outbox for More {
     const CHANNEL: Channel = Channel::More;
 
-    /// Any: the cluster may begin anew, and a stranger is not harmed.
+    /// Accepts any cluster. The cluster ID may change, and a notification is harmless to a server of another cluster.
     fn cluster(&self) -> SharedClusterId {
         SharedClusterId::default()
     }
@@ -71,7 +72,7 @@ impl Outbox for More {
         Vec::new()
     }
 
-    /// What was told when the last connection broke may be lost.
+    /// Sends a notification on every new connection, because one may have been lost when the last connection broke.
     fn opened(&self) {
         self.0.notify_one();
     }
@@ -79,7 +80,7 @@ impl Outbox for More {
     fn failed(&self) {}
 }
 
-/// The server's end: calls `more` for each word.
+/// The receiving side: calls `on_new_data` for each notification.
 pub(crate) async fn hear(mut stream: Box<dyn Stream>, more: &(dyn Fn() + Send + Sync)) -> io::Result<()> {
     while oneway::read(&mut stream, 0).await?.is_some() {
         more();

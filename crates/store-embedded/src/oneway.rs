@@ -1,4 +1,4 @@
-//! Frames to one server, one way: nothing ever comes back. The connection is made again and again.
+//! A one-way connection that sends frames to one server and reconnects automatically. The server never responds.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -17,28 +17,28 @@ const CONNECT: Duration = Duration::from_millis(400);
 const WRITE: Duration = Duration::from_secs(2);
 const RETRY_FIRST: Duration = Duration::from_millis(50);
 const RETRY_LONGEST: Duration = Duration::from_secs(1);
-/// A connection that is silent for so long is closed by the server.
+/// The server closes a connection that has been idle for this long.
 const QUIET_MAX: Duration = Duration::from_secs(600);
 
-/// What is to be sent, and what its owner wants to know.
+/// The source of the frames for a one-way connection, with callbacks for connection events.
 pub(crate) trait Outbox: Send + Sync + 'static {
-    /// What the connection is for.
+    /// The purpose of the connection.
     const CHANNEL: Channel;
 
-    /// The cluster that the server has to belong to.
+    /// Returns the ID of the cluster that the server must belong to.
     fn cluster(&self) -> SharedClusterId;
 
-    /// The next frame, as soon as there is one. Dropping the future loses none.
+    /// Waits for the next frame. The future is cancel-safe: dropping it loses no frame.
     fn next(&self) -> impl Future<Output = Vec<u8>> + Send;
 
-    /// It has connected.
+    /// Called after each successful connect.
     fn opened(&self);
 
-    /// The last frame was not sent.
+    /// Called when the last frame could not be sent.
     fn failed(&self);
 }
 
-/// Sends what is in the outbox. Dropping it ends it.
+/// Sends the frames from an outbox in a background task. Dropping it stops the task.
 #[derive(Debug)]
 pub(crate) struct OneWay<O> {
     pub(crate) outbox: Arc<O>,
@@ -69,18 +69,19 @@ async fn deliver<O: Outbox>(outbox: Arc<O>, dialer: Dialer, addr: String) {
                 outbox.opened();
                 write(&*outbox, stream).await;
             }
-            Err(e) => tracing::debug!("frames for {addr} wait: {e}"),
+            Err(e) => tracing::debug!("cannot connect to {addr} to send frames: {e}; retrying"),
         }
         tokio::time::sleep(pause).await;
         pause = (pause * 2).min(RETRY_LONGEST);
     }
 }
 
-/// Ends with the connection.
+/// Writes frames from the outbox until the connection closes or fails.
 async fn write(outbox: &impl Outbox, stream: Box<dyn Stream>) {
     let (mut from, mut to) = tokio::io::split(stream);
     loop {
-        // Nothing ever comes back, so an answer is the end. Seen here, it costs no frame.
+        // The server never sends data, so a completed read means that the connection closed. Detecting that here avoids
+        // losing a frame to a dead connection.
         let frame = tokio::select! {
             frame = outbox.next() => frame,
             _ended = from.read_u8() => return,
@@ -96,7 +97,7 @@ async fn write(outbox: &impl Outbox, stream: Box<dyn Stream>) {
     }
 }
 
-/// The server's end: the next frame, or none when the connection is closed or has been silent for long.
+/// The receiving side: reads the next frame. Returns `None` if the connection was closed or reached the idle timeout.
 pub(crate) async fn read(stream: &mut Box<dyn Stream>, max: usize) -> io::Result<Option<Vec<u8>>> {
     tokio::time::timeout(QUIET_MAX, frame::read(stream, max)).await.unwrap_or(Ok(None))
 }

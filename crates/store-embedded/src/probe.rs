@@ -9,10 +9,10 @@ use crate::{
     transport::{LinkPurpose, Stream, Transport},
 };
 
-/// What is listening at a peer address.
+/// The result of probing a peer address.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Probed {
-    /// A server of the cluster with this id.
+    /// A server of the cluster with this ID.
     Member(u128),
     /// A server that is waiting to bootstrap or join a cluster.
     Newcomer,
@@ -39,7 +39,7 @@ impl Probed {
 
 /// A server's response to the handshake of a process that has no cluster.
 pub(crate) enum Greeting {
-    /// The connection is open for requests to the store.
+    /// The server belongs to a cluster, and the connection is open for store requests.
     Member {
         cluster: u128,
         stream: Box<dyn Stream>,
@@ -65,7 +65,7 @@ pub(crate) async fn greet(transport: &dyn Transport, addr: &str, timeout: Durati
 /// Whether a failed handshake shows that a process is listening at the other end.
 pub(crate) fn is_rejection(error: &io::Error) -> bool {
     match error.kind() {
-        // From the operating system, this is the local firewall.
+        // A permission error from the operating system comes from the local firewall, not from the peer.
         io::ErrorKind::PermissionDenied => error.raw_os_error().is_none(),
         io::ErrorKind::InvalidData => true,
         kind => is_closed(kind),
@@ -77,7 +77,7 @@ fn is_closed(kind: io::ErrorKind) -> bool {
     matches!(kind, UnexpectedEof | ConnectionReset | ConnectionAborted | BrokenPipe)
 }
 
-/// Why a handshake failed, for people.
+/// Describes a failed handshake for the operator.
 pub(crate) fn describe(error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::ConnectionRefused => "connection refused".to_owned(),

@@ -1,5 +1,5 @@
-//! What is durable comes back as it was, or is refused: any flipped bit, any cut, any wrong place. And
-//! what other processes send never does more harm than an error.
+//! Property tests for the disk and wire formats. Stored data either decodes unchanged or is rejected, after any bit
+//! flip, truncation or misplacement. Data from other processes never causes anything worse than an error.
 
 use futures_util::FutureExt;
 use openraft::entry::RaftEntry;
@@ -82,12 +82,12 @@ fn a_record() -> impl Strategy<Value = Record> {
     )
 }
 
-/// A snapshot's bytes.
+/// Encodes a state as a snapshot file.
 fn bytes_of(state: StoreState, at: LogId) -> Vec<u8> {
     snapshot::encode(&Content { last: at, membership: snapshot::no_membership(), state }).unwrap().concat()
 }
 
-/// As frames, read until the wire ends or breaks.
+/// Reads frames until the end of the input or the first error.
 fn frames(mut wire: &[u8], max: usize) -> Vec<std::io::Result<Vec<u8>>> {
     let mut frames = Vec::new();
     while let Some(frame) = frame::read(&mut wire, max).now_or_never().unwrap().transpose() {
@@ -100,7 +100,7 @@ fn frames(mut wire: &[u8], max: usize) -> Vec<std::io::Result<Vec<u8>>> {
     frames
 }
 
-/// The same again, after a journey.
+/// Returns a message's encoding before and after a round trip.
 fn travelled<T: serde::Serialize + serde::de::DeserializeOwned>(message: &T) -> (Vec<u8>, Vec<u8>) {
     let frame = frame::encode(message).unwrap();
     let arrived: T = frame::decode(&frame[4..]).unwrap();
@@ -186,7 +186,7 @@ proptest! {
     fn any_bytes_on_a_wire_are_frames_or_an_error(wire in vec(any::<u8>(), 0..200), max in 1..64usize) {
         for frame in frames(&wire, max).into_iter().flatten() {
             prop_assert!(frame.len() <= max);
-            // Whatever it is taken for, it is that or an error.
+            // Decoding the frame as any message type must succeed or return an error, but never panic.
             drop(frame::decode::<Handshake>(&frame));
             drop(frame::decode::<Welcome>(&frame));
             drop(frame::decode::<Numbered<Ask>>(&frame));

@@ -1,4 +1,4 @@
-//! What openraft is told about us: the commands, the answers, the members.
+//! The type configuration for openraft: commands, their results, and members.
 
 use std::fmt;
 
@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use tenure_store::state::{Command, Reply};
 
 openraft::declare_raft_types!(
-    /// Our instance of the consensus types.
+    /// The openraft type configuration of the embedded store.
     pub(crate) Types:
         D = Proposal,
         R = Outcome,
@@ -19,37 +19,37 @@ pub(crate) type LogId = openraft::alias::LogIdOf<Types>;
 pub(crate) type Vote = openraft::alias::VoteOf<Types>;
 pub(crate) type Membership = openraft::alias::StoredMembershipOf<Types>;
 pub(crate) type SnapshotMeta = openraft::alias::SnapshotMetaOf<Types>;
-/// One leadership: a term and the member that led it. No two leaderships are equal.
+/// Identifies one leadership by its term and leader. No two leaderships are equal.
 pub(crate) type Leadership = openraft::alias::CommittedLeaderIdOf<Types>;
 pub(crate) type Metrics = openraft::RaftMetrics<Types>;
 pub(crate) type Raft = openraft::Raft<Types, crate::state_machine::StateMachine>;
 
-/// A server of the cluster, as the log knows it.
+/// A server of the cluster, as recorded in the log.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Member {
-    /// For people.
+    /// The server's human-readable name.
     pub(crate) name: String,
-    /// Where the other servers and the store's clients reach it, as `host:port`.
+    /// The address at which other servers and store clients reach the server, as `host:port`.
     pub(crate) addr: String,
 }
 
-/// One entry of the log.
+/// The payload of one log entry.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Proposal {
     pub(crate) command: Command,
-    /// With a leadership the entry counts only if that leadership wrote it: an expiry is the
-    /// judgement of the leader whose clock measured it, and of nobody else.
+    /// If set, the entry takes effect only if this leadership wrote it. Used for lease expiries, which are valid only
+    /// under the leader whose clock measured them.
     pub(crate) measured_by: Option<Leadership>,
 }
 
-/// What applying an entry gave.
+/// The result of applying a log entry.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Outcome {
-    /// The state's answer.
+    /// The state machine's reply to the command.
     Reply(Reply),
-    /// Not applied: it was measured under another leadership.
+    /// The command was skipped, because `measured_by` names another leadership.
     Stale,
-    /// There was nothing to apply: a blank or a membership entry.
+    /// The entry had no command: it was a blank or membership entry.
     Nothing,
 }
 

@@ -1,4 +1,5 @@
-//! Proof that this server leads, obtained after the question came: one for all who wait.
+//! Raft's read index: a quorum's confirmation, obtained after a request arrived, that this server is still the leader.
+//! One confirmation serves all waiting requests.
 
 use std::time::Duration;
 
@@ -12,33 +13,33 @@ use crate::raft::{LogId, Raft};
 
 const WAITING: usize = 4096;
 
-/// Where to ask for a proof.
+/// The queue of requests that are waiting for a read index.
 #[derive(Clone, Debug)]
 pub(crate) struct ReadIndexQueue(mpsc::Sender<oneshot::Sender<ReadIndex>>);
 
-/// The log id up to which a reader must have applied. Its leadership is the one that was proved.
+/// The log ID that a server must have applied before it serves a read. The ID also names the confirmed leadership.
 pub(crate) type ReadIndex = Result<LogId, NoProof>;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum NoProof {
-    /// Another server leads (this one, if it is known).
+    /// This server is not the leader. `leader` is the leader's address, if known.
     NotLeader { leader: Option<String> },
-    /// No quorum answered.
+    /// A quorum did not respond.
     NoQuorum(String),
 }
 
 impl ReadIndexQueue {
-    /// Starts to give proofs until the last asker is gone.
+    /// Spawns the task that serves the queue. The task exits when the last handle is dropped.
     pub(crate) fn start(raft: Raft, deadline: Duration) -> ReadIndexQueue {
         let (ask, waiting) = mpsc::channel(WAITING);
         tokio::spawn(prove(raft, waiting, deadline));
         ReadIndexQueue(ask)
     }
 
-    /// A proof of leadership at some time after this call.
+    /// Returns a read index whose leadership was confirmed after this call started.
     pub(crate) async fn obtain(&self) -> ReadIndex {
         let (tell, proof) = oneshot::channel();
-        let ended = || NoProof::NoQuorum("the server is stopping".to_owned());
+        let ended = || NoProof::NoQuorum("the server is shutting down".to_owned());
         self.0.send(tell).await.map_err(|_| ended())?;
         proof.await.unwrap_or_else(|_| Err(ended()))
     }
@@ -46,7 +47,8 @@ impl ReadIndexQueue {
 
 async fn prove(raft: Raft, mut waiting: mpsc::Receiver<oneshot::Sender<ReadIndex>>, deadline: Duration) {
     while let Some(first) = waiting.recv().await {
-        // A read that asks from here on waits for the next round: this one may have begun before.
+        // Requests that arrive after this batch wait for the next round, because this round may have started before
+        // them.
         let mut askers = vec![first];
         while let Ok(more) = waiting.try_recv() {
             askers.push(more);
@@ -65,6 +67,6 @@ async fn one(raft: &Raft, deadline: Duration) -> ReadIndex {
             Err(NoProof::NotLeader { leader: to.leader_node.map(|node| node.addr) })
         }
         Ok(Err(e)) => Err(NoProof::NoQuorum(e.to_string())),
-        Err(_) => Err(NoProof::NoQuorum(format!("no quorum answered within {deadline:?}"))),
+        Err(_) => Err(NoProof::NoQuorum(format!("a quorum did not respond within {deadline:?}"))),
     }
 }

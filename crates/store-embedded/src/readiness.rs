@@ -1,11 +1,11 @@
-//! Whether a server is ready as far as votes go: an old server may be killed now without losing quorum.
+//! The Raft part of a server's readiness: whether an old server can now be killed without losing quorum.
 //!
-//! A voter is ready once its promotion is committed. A learner is ready only if it is not due a vote, which it is when
-//! a voter is unreachable or when the number of voters can grow ([`crate::votes`]).
+//! A voter is ready once its promotion is committed. A learner is ready only if it is not due to be promoted. A
+//! promotion is due when a voter is unreachable or when the number of voters can grow ([`crate::votes`]).
 
 use crate::{core::Core, status::EngineStatus, votes};
 
-/// What a server knows in addition to its [`EngineStatus`].
+/// The facts that readiness depends on in addition to the [`EngineStatus`].
 #[derive(Clone, Copy, Debug)]
 struct VoteFacts {
     /// This server is a voter in the committed membership and in the latest one, and in both halves of a joint one.
@@ -18,7 +18,7 @@ struct VoteFacts {
 
 impl Core {
     pub(crate) fn vote_pending(&self) -> Option<String> {
-        // Read in this order, a change in between can only delay readiness.
+        // Read the values in this order, so that a concurrent change can only delay readiness.
         let committed = self.shared.look(|applied| applied.membership.clone());
         let reported_at = self.heard().map(|(at, _)| at);
         let status = self.status();
@@ -49,7 +49,7 @@ fn pending(status: &EngineStatus, facts: VoteFacts) -> Option<String> {
     let lost = status.voters().filter(|voter| voter.reachable == Some(false));
     let lost: Vec<&str> = lost.map(|voter| voter.name.as_str()).collect();
     if !lost.is_empty() {
-        return waiting(&format!("it is waiting for the vote of an unreachable server ({})", lost.join(", ")));
+        return waiting(&format!("it is waiting to take over the vote of an unreachable server ({})", lost.join(", ")));
     }
     if status.voters().any(|voter| voter.reachable.is_none()) {
         return waiting("no leader has reported whether all voters are reachable");

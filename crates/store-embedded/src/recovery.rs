@@ -1,7 +1,8 @@
-//! A majority of the servers is lost for good, disks and all: one that is left founds a new cluster from what it has.
+//! Forced recovery: after a majority of the servers and their disks are permanently lost, a surviving server bootstraps
+//! a new cluster from its own data.
 //!
-//! That is a restore of a backup, and the newest one there is: commits that this server never saw are gone. A
-//! person has to ask for it, because nobody can tell from here who is lost and who is only cut off.
+//! This is equivalent to restoring the most recent backup, so commits that this server never received are lost. An
+//! operator must request it, because a server cannot distinguish lost peers from partitioned ones.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,24 +34,25 @@ use crate::{
     wire::{Ask, Request, Response},
 };
 
-/// What a new cluster that goes on from an old one's data has to know.
+/// Parameters for bootstrapping a new cluster from an old cluster's data.
 #[derive(Clone, Copy, Debug)]
 pub struct ForcedRecovery {
-    /// The wall clock, in Unix seconds: what the new cluster gives out is above what the old one did.
+    /// The wall-clock time in Unix seconds. Used to start the new cluster's revisions and IDs above the old cluster's.
     pub clock: u64,
-    /// So long it is waited first, until nobody counts on an answer of the old cluster any more.
+    /// Time to wait before recovering, so that no node still relies on a response from the old cluster.
     pub silence: Duration,
-    /// The commits that come before all others, told from all that is in the store, and the clock.
+    /// Computes the new cluster's first transactions from the store's full contents and the wall-clock time.
     pub begin: fn(&Snapshot, u64) -> Result<Vec<Txn>, String>,
 }
 
-/// Whether a recovery of that directory was begun and did not end.
+/// Whether a recovery of this data directory was started but not completed.
 pub(crate) fn is_half_done(stamp: &Stamp, identity: &Identity) -> bool {
     (stamp.member, stamp.home) == (identity.member, identity.home) && stamp.cluster != identity.cluster
 }
 
-/// Founds a new cluster from a directory; `None` if its server votes alone already. A crash at any moment leaves the
-/// old directory, or [half of it](is_half_done), with which this is done again.
+/// Bootstraps a new cluster from a data directory. Returns `None` if the server is already the only voter. A crash at
+/// any point leaves the directory either unchanged or [half done](is_half_done), in which case recovery can be run
+/// again.
 pub(crate) async fn recover(
     recovery: &ForcedRecovery,
     config: &EngineConfig,
@@ -62,22 +64,28 @@ pub(crate) async fn recover(
     let voters: BTreeSet<u64> = applied.membership.voter_ids().collect();
     let half_done = loaded.stamp.as_ref().is_some_and(|stamp| is_half_done(stamp, identity));
     if voters == BTreeSet::from([identity.member]) && !half_done {
-        warn!("this server votes alone already: no new cluster is needed");
+        warn!("this server is already the only voter; ignoring --force-new-cluster");
         return Ok(None);
     }
     let lines = lines(config, SharedClusterId::default());
     for (_, other) in applied.membership.nodes().filter(|(id, _)| **id != identity.member) {
         if let Some(error) = stranger(config, &other.addr).await {
-            let why = format!("{other} is there, and this server cannot ask it whether the cluster is alive: {error}");
+            let why = format!(
+                "cannot check whether the cluster is alive, because {other} is running but rejects this server: \
+                 {error}"
+            );
             return Err(EngineError::Config { why });
         }
         if has_quorum(&lines.to(&other.addr), &config.timing).await {
-            let why = format!("the cluster is alive, says {other}: this server goes on as a member of it, not alone");
+            let why = format!(
+                "refusing to force a new cluster: {other} reports that the cluster is alive; start this server \
+                 without --force-new-cluster"
+            );
             return Err(EngineError::Config { why });
         }
     }
     let silence = applied.state.silence(recovery.silence);
-    warn!("this server founds a new cluster from its data in {silence:?}");
+    warn!("bootstrapping a new cluster from this server's data in {silence:?}");
     tokio::time::sleep(silence).await;
 
     let before = applied.last.map_or((0, 0), |last| (last.leader_id.term, last.index));
@@ -91,17 +99,18 @@ pub(crate) async fn recover(
     let content = Content { last, membership: StoredMembership::new(Some(last), alone), state };
 
     let identity = Identity { cluster: random_id()?, founder: false, ..identity.clone() };
-    // From here on until all is done the directory belongs to no cluster.
+    // From here until the identity is written, the stamp and identity disagree, so the directory belongs to no cluster.
     disk.stamp(&identity.stamp())?;
     snapshots.write(&content).map_err(|e| EngineError::io(dir.path().display(), e))?;
     disk.begin_anew(&identity.stamp(), Some((&vote, &last)))?;
     dir.settle(&identity)?;
-    info!("this server is a new cluster now; others join it with empty disks");
+    info!("bootstrapped a new cluster from this server's data; other servers must join it with empty data directories");
     let loaded = Loaded { stamp: Some(identity.stamp()), vote: Some(vote), purged: Some(last), ..Loaded::default() };
     Ok(Some((identity, loaded)))
 }
 
-/// The snapshot and the whole log: this server need not have heard that a majority had its last entries, too.
+/// Applies the whole log on top of the snapshot. This includes entries not known to be committed, because they may have
+/// been committed without this server learning of it.
 fn all_there_is(newest: Option<Content>, loaded: &Loaded) -> Applied {
     let mut applied = Applied::of(newest);
     for (entry, _) in &loaded.entries {
@@ -117,13 +126,13 @@ fn begun_anew(mut state: StoreState, recovery: &ForcedRecovery) -> Result<StoreS
     for txn in (recovery.begin)(&state.read(&Prefixes::all()), recovery.clock)? {
         match state.apply(Command::Txn(txn)).committed() {
             Committed::Done(_) => (),
-            other => return Err(format!("no new cluster can begin with what it holds: {other:?}")),
+            other => return Err(format!("cannot bootstrap a new cluster from this data: {other:?}")),
         }
     }
     Ok(state)
 }
 
-/// Why the peer does not talk to this server, for a reason that a person can mend.
+/// Returns the error if the peer rejects this server for a reason that an operator can fix, such as a wrong secret.
 async fn stranger(config: &EngineConfig, addr: &str) -> Option<io::Error> {
     let dialer = Dialer::new(Arc::clone(&config.transport), config.timing.connect);
     let dialled = dialer.dial(addr, &SharedClusterId::default(), Channel::Store).await;
@@ -155,7 +164,7 @@ mod tests {
     }
 
     async fn keys(server: &Embedded) -> Vec<String> {
-        let all = server.store().read(vec!["".into()]).await.expect("it answers");
+        let all = server.store().read(vec!["".into()]).await.expect("the read succeeds");
         all.entries.iter().map(|entry| entry.key.to_string()).collect()
     }
 
@@ -163,7 +172,7 @@ mod tests {
     async fn a_recovery_that_was_interrupted_is_asked_for_again_and_goes_on() {
         let home = tempfile::tempdir().unwrap();
         let plain = EngineConfig { recovery: None, ..config(home.path()) };
-        let server = Embedded::start(plain.clone()).await.expect("it founds a cluster");
+        let server = Embedded::start(plain.clone()).await.expect("the server bootstraps a cluster");
         let put = server.store().commit(Txn::new().put(KEPT, *b"1")).await;
         assert!(matches!(put, Committed::Done(_)), "{put:?}");
         server.shutdown().await;
@@ -176,7 +185,7 @@ mod tests {
 
         let refused = Embedded::start(plain).await.err().expect("the directory belongs to no cluster").to_string();
         assert!(refused.contains("interrupted"), "{refused}");
-        let server = Embedded::start(config(home.path())).await.expect("it is done again");
+        let server = Embedded::start(config(home.path())).await.expect("the second recovery succeeds");
         assert_eq!(keys(&server).await, ["began", KEPT]);
         server.shutdown().await;
     }

@@ -1,5 +1,6 @@
-//! A server whose member was removed while it was away. Nobody tells it, and its own log says otherwise: it would
-//! run on, alone. So it asks the others before it goes on, and then joins them anew.
+//! Rejoining after a server was removed from the cluster while it was down. The server is not notified and its own log
+//! still lists it as a member, so it would run in isolation. It therefore checks with the other servers at startup, and
+//! rejoins as a new member if it was removed.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -18,10 +19,10 @@ use crate::{
     wire::{Ask, Request, Response},
 };
 
-/// So long between two looks at a server that has not applied enough yet.
+/// Interval between polls of a server that has not yet applied the read index.
 const AGAIN: Duration = Duration::from_millis(20);
 
-/// Where the other members are, as far as this directory knows.
+/// Returns the addresses of all other members that appear in the snapshot or the log.
 pub(crate) fn others(loaded: &Loaded, of_snapshot: Option<Membership>, me: u64) -> BTreeSet<String> {
     let of_snapshot = of_snapshot.iter().flat_map(|membership| membership.nodes());
     let of_log = loaded.entries.iter().filter_map(|(entry, _)| match &entry.payload {
@@ -32,8 +33,8 @@ pub(crate) fn others(loaded: &Loaded, of_snapshot: Option<Membership>, me: u64) 
     all.map(|(_, Member { addr, .. })| addr.clone()).collect()
 }
 
-/// Whether the cluster has removed that member. Silence says nothing, and a server that is behind says little: only
-/// what a leader has just proved counts.
+/// Whether the cluster has removed `member`. An unreachable or lagging server proves nothing, so a removal counts only
+/// if it is seen in state that a leader has just confirmed as current.
 pub(crate) async fn was_removed(
     lines: &Rpcs<Ask, Response>,
     member: u64,
@@ -57,7 +58,7 @@ async fn is_removed(line: &Rpc<Ask, Response>, member: u64, timing: &RaftTiming)
     let ask = async |request| line.call(Ask { relayed: false, request }, timing.rpc).await.ok();
     let Some(Response::Status(status)) = ask(Request::Status).await else { return None };
     if status.id == member {
-        // Behind a name there may be the very server that asks.
+        // The name may have resolved to this server itself.
         return None;
     }
     if status.members.iter().any(|known| known.id == member) {
@@ -75,13 +76,13 @@ async fn is_removed(line: &Rpc<Ask, Response>, member: u64, timing: &RaftTiming)
     None
 }
 
-/// Whether a directory was given to another member of the same cluster, and a crash came in between.
+/// Whether a crash interrupted the reassignment of a data directory to a new member of the same cluster.
 pub(crate) fn is_half_done(stamp: &Stamp, identity: &Identity) -> bool {
     (stamp.cluster, stamp.home) == (identity.cluster, identity.home) && stamp.member > identity.member
 }
 
-/// Gives the directory to another member. A crash at any moment leaves the former one, or the new one, or
-/// [half of it](is_half_done), with which this is done again.
+/// Reassigns the data directory to a new member. A crash at any point leaves the old member, the new member, or a
+/// [half-done](is_half_done) state, in which case this function is run again.
 pub(crate) fn become_another(
     dir: &DataDir,
     disk: &Disk,

@@ -1,5 +1,4 @@
-//! The store from a process that keeps no part of it: through any server, and another one when
-//! that fails.
+//! The store client for a process that holds no copy of the store. It uses any server, and fails over to another.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
@@ -24,22 +23,22 @@ use crate::{
 mod servers;
 use servers::Servers;
 
-/// How often the list of servers is brought up to date.
+/// Interval between refreshes of the server list.
 const REFRESH: Duration = Duration::from_secs(2);
-/// A pause after every server has been tried in vain.
+/// Delay before the next round after every server has failed.
 const AGAIN: Duration = Duration::from_millis(50);
-/// A caller that gave up after so long has met a server that hangs.
+/// If a caller cancels a request after waiting this long, the server is assumed to hang and is tried last.
 const SUSPICIOUS: Duration = Duration::from_millis(250);
 /// A rejection is reported for this long. Trying every server in turn takes a few seconds if some are silent.
 const REJECTION_MAX_AGE: Duration = Duration::from_secs(15);
-/// Batches of a watch that wait here; more wait at the server, within its bounds.
+/// Number of batches that the client buffers per watch. Further batches queue at the server, up to its own limit.
 const WATCH_QUEUE: usize = 16;
 
 /// A client of the cluster. Clones share their connections.
 ///
-/// It keeps to the cluster of the first server that answers. If that cluster is founded anew, because its database
-/// was emptied for instance, the servers reject this client. [`Remote::replaced_by`] reports that, and the process has
-/// to start again.
+/// The client stays bound to the cluster of the first server that responds. If that cluster is bootstrapped again, for
+/// example because its database was emptied, the servers reject this client. [`Remote::replaced_by`] reports this, and
+/// the process must restart.
 #[derive(Clone)]
 pub struct Remote(Arc<Inner>);
 
@@ -53,13 +52,14 @@ struct Inner {
 }
 
 impl Remote {
-    /// A client that starts from these addresses (there may be none until [`Remote::seek`]) and learns all others
-    /// from the cluster. It connects when it is first asked something; must be called within a tokio runtime.
+    /// Creates a client that starts with these addresses and learns the others from the cluster. The list may be empty
+    /// until [`Remote::set_seeds`] is called. Connections are opened on first use. Must be called from within a Tokio
+    /// runtime.
     pub fn connect(addrs: Vec<String>) -> Remote {
         Remote::connect_by(Arc::new(TcpTransport), addrs, RaftTiming::default())
     }
 
-    /// The same over another transport, with other timings.
+    /// Like [`Remote::connect`], but with a custom transport and timing.
     pub fn connect_by(transport: Arc<dyn Transport>, addrs: Vec<String>, timing: RaftTiming) -> Remote {
         let dialer = Dialer::new(transport, timing.connect);
         let cluster = SharedClusterId::default();
@@ -70,15 +70,14 @@ impl Remote {
         Remote(inner)
     }
 
-    /// Looks for servers at these addresses from now on, and no more at those it was given before. What it has
-    /// learnt from the cluster stays until a server says otherwise.
+    /// Replaces the seed addresses. Addresses learnt from the cluster are kept until a server reports a different list.
     pub fn seek(&self, addrs: Vec<String>) {
         self.0.servers().seek(addrs);
         self.0.keep_lines();
     }
 
-    /// How long no server has answered anything. At rest one is asked every two seconds, so only more than a few
-    /// seconds mean something.
+    /// Returns the time since any server last responded. An idle client sends a request every two seconds, so only
+    /// values above a few seconds indicate a problem.
     pub fn silent_for(&self) -> Duration {
         self.0.servers().silent_for()
     }
@@ -96,20 +95,20 @@ impl Remote {
         self.0.last_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// How it reaches them.
+    /// Returns the transport that this client uses to reach the servers.
     pub fn transport(&self) -> Arc<dyn Transport> {
         Arc::clone(&self.0.dialer.transport)
     }
 
-    /// The servers of the cluster, as last heard; empty until one has answered.
+    /// Returns the most recently reported list of servers. It is empty until a server has responded.
     pub fn members(&self) -> Vec<MemberStatus> {
         self.0.servers().members().to_vec()
     }
 
-    /// The cluster, as one of its servers sees it now.
+    /// Fetches the current status of the cluster from one of its servers.
     ///
     /// # Errors
-    /// No server answered.
+    /// Fails if no server responds.
     pub async fn status(&self) -> Result<EngineStatus, Unavailable> {
         match self.0.ask(Request::Status).await {
             Response::Status(status) => {
@@ -120,10 +119,10 @@ impl Remote {
         }
     }
 
-    /// Puts a member out of the cluster for ever; only an operator may decide that.
+    /// Removes a member from the cluster permanently. Call this only at an operator's request.
     ///
     /// # Errors
-    /// It was not done, or (the text says so) perhaps not.
+    /// Fails if the member was not removed, or if the outcome is unknown. The error text says which.
     pub async fn remove_member(&self, member: u64) -> Result<(), Unavailable> {
         match self.0.ask(Request::Remove { member }).await {
             Response::Done => Ok(()),
@@ -132,7 +131,7 @@ impl Remote {
     }
 }
 
-/// Asks for the list of servers now and then, as long as there is a client.
+/// Refreshes the server list periodically until the client is dropped.
 async fn keep_up(inner: Weak<Inner>) {
     while let Some(inner) = inner.upgrade() {
         if let Response::Status(status) = inner.ask(Request::Status).await {
@@ -157,24 +156,24 @@ impl Inner {
         self.keep_lines();
     }
 
-    /// Drops the connections to servers that it does not know any more.
+    /// Drops the connections to servers that are no longer in the list.
     fn keep_lines(&self) {
         let order = self.order();
         self.lines.keep(|addr| order.iter().any(|known| known == addr));
     }
 
-    /// The next question goes to another server first.
+    /// Moves a server to the back of the list, so that the next request goes to another server first.
     fn demote(&self, addr: &str) {
         self.servers().demote(addr);
     }
 
-    /// A rejection, if it is recent and no server of this cluster has responded since.
+    /// Returns the rejection only if it is recent and no server of this cluster has responded since.
     fn if_current(&self, rejection: Option<(Instant, String)>) -> Option<String> {
         let max_age = self.servers().silent_for().min(REJECTION_MAX_AGE);
         rejection.filter(|(at, _)| at.elapsed() < max_age).map(|(_, text)| text)
     }
 
-    /// Sends a request, and records why it failed.
+    /// Sends a request, and records the error if it fails.
     async fn ask(&self, request: Request) -> Response {
         let started = Instant::now();
         let mut response = self.ask_in_turn(request).await;
@@ -195,15 +194,14 @@ impl Inner {
         response
     }
 
-    /// Asks one server after the other, as long as nothing can have happened (or it does not
-    /// matter how often it happens).
+    /// Tries each server in turn, for as long as the request is idempotent or has definitely not been executed.
     async fn ask_in_turn(&self, request: Request) -> Response {
         let until = Instant::now() + self.timing.offer;
         let patience = match request.is_repeatable() {
             true => self.timing.rpc,
             false => self.timing.commit + self.timing.offer + self.timing.rpc,
         };
-        let mut why = "no server is known".to_owned();
+        let mut why = "no server address is known".to_owned();
         loop {
             for addr in self.order() {
                 match self.attempt(&addr, request.clone(), patience).await {
@@ -222,7 +220,7 @@ impl Inner {
         }
     }
 
-    /// An error means that the next server may be asked.
+    /// Sends a request to one server. An error means that it is safe to try the next server.
     async fn attempt(&self, addr: &str, request: Request, patience: Duration) -> Result<Response, String> {
         let repeatable = request.is_repeatable();
         let mut patient = Patient { inner: self, addr, since: Some(Instant::now()) };
@@ -233,7 +231,7 @@ impl Inner {
         }
         let reason = match answered {
             Ok(Response::Unavailable(why)) => why,
-            Ok(Response::NotLeader { .. }) => "it does not know who leads".to_owned(),
+            Ok(Response::NotLeader { .. }) => "the server knows of no leader".to_owned(),
             Ok(answer) => return Ok(answer),
             Err(NoAnswer::NotSent(why)) => why,
             Err(NoAnswer::Lost(why)) if repeatable => why,
@@ -271,7 +269,7 @@ impl Inner {
     }
 }
 
-/// Notices a caller that gives up on a server that hangs.
+/// A guard that demotes a server if the caller cancels a request after a long wait.
 struct Patient<'a> {
     inner: &'a Inner,
     addr: &'a str,
@@ -286,7 +284,7 @@ impl Drop for Patient<'_> {
     }
 }
 
-/// A watch at some server. Its task reads ahead a little.
+/// A watch on a remote server. A background task reads a few batches ahead.
 struct RemoteWatch(mpsc::Receiver<Vec<Change>>);
 
 impl Watch for RemoteWatch {
@@ -295,7 +293,7 @@ impl Watch for RemoteWatch {
     }
 }
 
-/// Reads a watch until it ends, is silent, or nobody reads it.
+/// Forwards a watch's batches until the connection closes, the heartbeats stop, or the receiver is dropped.
 async fn read_watch(mut stream: impl AsyncRead + Unpin, batches: mpsc::Sender<Vec<Change>>) {
     loop {
         let message = tokio::select! {
@@ -335,7 +333,7 @@ impl Store for Remote {
     fn watch(&self, prefixes: Vec<Key>, from: Option<Revision>) -> BoxFuture<'_, Result<Box<dyn Watch>, Unavailable>> {
         Box::pin(async move {
             let ask = WatchAsk { prefixes, from };
-            let mut why = "no server is known".to_owned();
+            let mut why = "no server address is known".to_owned();
             let order = self.0.servers().order_to_watch(&ask);
             for addr in order {
                 match self.0.watch(&ask, &addr).await {
@@ -371,7 +369,7 @@ impl Remote {
         self.0.dialer.runtime.spawn(async move {
             let reader = batches.clone();
             read_watch(stream, batches).await;
-            // The watch ended by itself: its server is gone, or this reader was too slow for it.
+            // The reader did not close the watch, so either the server is down or it dropped this reader as too slow.
             if let Some(inner) = inner.upgrade().filter(|_| !reader.is_closed()) {
                 inner.demote(&addr);
             }

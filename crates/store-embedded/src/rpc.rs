@@ -1,10 +1,9 @@
-//! A connection for questions and answers: many under way at once, each with a number.
+//! Multiplexed RPC: many numbered requests can be in flight on one connection.
 //!
-//! [`Rpc`] is the asking end. It connects when it is first needed, and again (not too often) when
-//! the connection broke. A caller may give up at any moment without harm to the connection. A
-//! connection on which an answer is due and nothing at all has been heard for a while is dead and
-//! is dropped: TCP alone would keep it for minutes. [`serve`] is the answering end; while it works
-//! on something it gives signs of life.
+//! [`Rpc`] is the client. It connects on first use, and reconnects with backoff after a failure. A caller may cancel at
+//! any time without affecting the connection. If a response is pending and nothing at all arrives for a while, the
+//! connection is considered dead and dropped, because TCP alone would keep it open for minutes. [`serve`] is the
+//! server. It sends heartbeats while it is handling a request.
 
 use std::{
     collections::HashMap,
@@ -31,24 +30,24 @@ use crate::{
 };
 
 const QUEUE: usize = 1024;
-/// So many questions of one connection are worked on at once.
+/// Maximum number of requests that the server handles concurrently on one connection.
 const AT_ONCE: usize = 1024;
-/// The answering end says so often that it is alive, while an answer is due.
+/// Interval between the server's heartbeats while a response is pending.
 pub(crate) const SIGN_OF_LIFE: Duration = Duration::from_millis(200);
 const RETRY_FIRST: Duration = Duration::from_millis(25);
 const RETRY_LONGEST: Duration = Duration::from_millis(400);
 
-/// What travels: some answers are too long for one message.
+/// The body of a response, which may be too large for a single message.
 pub(crate) trait Body: Sized {
-    /// The messages it travels in; all but the last are pieces.
+    /// Splits the body into messages. [`Body::is_piece`] is true for all but the last.
     fn split(self) -> Vec<Self> {
         vec![self]
     }
-    /// Whether more follows.
+    /// Whether more messages of the same body follow this one.
     fn is_piece(&self) -> bool {
         false
     }
-    /// Undoes [`Body::split`].
+    /// Reassembles the messages produced by [`Body::split`].
     fn join(pieces: Vec<Self>, last: Self) -> Self {
         drop(pieces);
         last
@@ -61,16 +60,16 @@ pub(crate) struct Numbered<T> {
     pub(crate) body: T,
 }
 
-/// Why there is no answer.
+/// The reason why a request received no response.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum NoAnswer {
-    /// The question never left: nothing can have happened.
+    /// The request was never sent, so it had no effect.
     NotSent(String),
-    /// It may have arrived: anything can have happened.
+    /// The request may have arrived, so its outcome is unknown.
     Lost(String),
 }
 
-/// The asking end. Clones share the connection.
+/// An RPC client. Clones share the connection.
 pub(crate) struct Rpc<Q, A>(Arc<Inner<Q, A>>);
 
 impl<Q, A> Clone for Rpc<Q, A> {
@@ -84,7 +83,7 @@ struct Inner<Q, A> {
     addr: Box<dyn Fn() -> String + Send + Sync>,
     cluster: SharedClusterId,
     channel: Channel,
-    /// With an answer due, silence for so long means that the connection is dead.
+    /// The connection is considered dead if nothing arrives for this long while a response is pending.
     silence: Duration,
     link: Mutex<Link<Q, A>>,
 }
@@ -110,7 +109,7 @@ where
     Q: Serialize + Send + 'static,
     A: DeserializeOwned + Body + Send + 'static,
 {
-    /// A line to whatever `addr` says at the time of connecting.
+    /// Creates a client. `addr` is called on every connect, so the address may change.
     pub(crate) fn new(
         dialer: Dialer,
         addr: impl Fn() -> String + Send + Sync + 'static,
@@ -123,27 +122,33 @@ where
         Rpc(Arc::new(Inner { dialer, addr, cluster, channel, silence, link: Mutex::new(link) }))
     }
 
-    /// Asks, and waits for the answer for at most `deadline`.
+    /// Sends a request and waits at most `timeout` for the response.
     pub(crate) async fn call(&self, body: Q, deadline: Duration) -> Result<A, NoAnswer> {
         let until = Instant::now() + deadline;
         let Ok(link) = tokio::time::timeout_at(until, self.up()).await else {
-            return Err(NoAnswer::NotSent(format!("{} does not answer", (self.0.addr)())));
+            return Err(NoAnswer::NotSent(format!("timed out connecting to {}", (self.0.addr)())));
         };
         let questions = link.map_err(NoAnswer::NotSent)?;
         let (reply, answer) = oneshot::channel();
         match tokio::time::timeout_at(until, questions.send(Question { body, reply })).await {
             Ok(Ok(())) => {}
-            Ok(Err(_)) => return Err(NoAnswer::NotSent("the connection had just ended".to_owned())),
-            Err(_) => return Err(NoAnswer::NotSent("the connection is congested".to_owned())),
+            Ok(Err(_)) => {
+                return Err(NoAnswer::NotSent("the connection closed before the request was sent".to_owned()));
+            }
+            Err(_) => {
+                return Err(NoAnswer::NotSent(
+                    "timed out waiting to send the request because the connection is congested".to_owned(),
+                ));
+            }
         }
         match tokio::time::timeout_at(until, answer).await {
             Ok(Ok(answer)) => Ok(answer),
-            Ok(Err(_)) => Err(NoAnswer::Lost("the connection broke before the answer came".to_owned())),
-            Err(_) => Err(NoAnswer::Lost(format!("no answer within {deadline:?}"))),
+            Ok(Err(_)) => Err(NoAnswer::Lost("the connection broke before the response arrived".to_owned())),
+            Err(_) => Err(NoAnswer::Lost(format!("no response within {deadline:?}"))),
         }
     }
 
-    /// The connection, made if need be. Giving up waiting does not stop the making.
+    /// Returns the connection, connecting if necessary. Cancelling this future does not cancel the connection attempt.
     async fn up(&self) -> Result<mpsc::Sender<Question<Q, A>>, String> {
         loop {
             let mut dialling = match self.look() {
@@ -151,7 +156,7 @@ where
                 Err(Some(dialling)) => dialling,
                 Err(None) => return Err(self.why()),
             };
-            // The sender sends once or goes: both end the wait.
+            // The wait ends when the attempt finishes or when its task is dropped.
             if dialling.wait_for(|over| *over).await.is_err() {
                 continue;
             }
@@ -162,7 +167,8 @@ where
         }
     }
 
-    /// The connection, or the attempt under way, or nothing while it is too early for another one.
+    /// Returns the open connection. Otherwise returns the attempt in progress, starting one if needed, or `Err(None)`
+    /// during the backoff after a failure.
     fn look(&self) -> Result<mpsc::Sender<Question<Q, A>>, Option<watch::Receiver<bool>>> {
         let mut link = self.0.link();
         let pause = match &*link {
@@ -181,7 +187,7 @@ where
     fn why(&self) -> String {
         match &*self.0.link() {
             Link::Down { why, .. } => why.clone(),
-            Link::Dialling(_) | Link::Up(_) => "the connection had just ended".to_owned(),
+            Link::Dialling(_) | Link::Up(_) => "the connection closed before the request was sent".to_owned(),
         }
     }
 }
@@ -214,14 +220,14 @@ where
     }
 }
 
-/// What both halves of a connection know.
+/// The state shared by the reading and writing halves of a client connection.
 struct Table<A> {
     due: Mutex<HashMap<u64, Due<A>>>,
     heard: Mutex<Instant>,
     asked: Notify,
 }
 
-/// Runs a connection until it breaks or nobody asks any more; then what is due is lost.
+/// Drives a client connection until it breaks or all clients are dropped. Requests that are still pending then fail.
 async fn converse<Q, A>(stream: Box<dyn Stream>, questions: mpsc::Receiver<Question<Q, A>>, silence: Duration)
 where
     Q: Serialize,
@@ -235,7 +241,7 @@ where
         () = table.doubt(silence) => Err(io::ErrorKind::TimedOut.into()),
     };
     if let Err(e) = ended {
-        tracing::debug!("a connection ended: {e}");
+        tracing::debug!("RPC connection closed with an error: {e}");
     }
 }
 
@@ -267,7 +273,7 @@ impl<A: DeserializeOwned + Body> Table<A> {
             return;
         }
         if let Some(Due { reply, pieces }) = due.remove(&number) {
-            // The caller may have given up.
+            // Ignore the error, because the caller may have timed out or cancelled.
             drop(reply.send(A::join(pieces, body)));
         }
     }
@@ -283,7 +289,7 @@ impl<A: DeserializeOwned + Body> Table<A> {
             let message = match frame::encode(&Numbered { number, body }) {
                 Ok(message) => message,
                 Err(e) => {
-                    tracing::warn!("a question could not be sent: {e}");
+                    tracing::warn!("cannot encode a request to another server: {e}; dropping the request");
                     continue;
                 }
             };
@@ -297,14 +303,14 @@ impl<A: DeserializeOwned + Body> Table<A> {
     fn expect(&self, number: u64, reply: oneshot::Sender<A>) {
         let mut due = self.due();
         if due.is_empty() {
-            // Silence counts from the first question after a rest.
+            // The connection was idle, so start measuring the silence from this request.
             *self.heard() = Instant::now();
         }
         due.insert(number, Due { reply, pieces: Vec::new() });
         self.asked.notify_one();
     }
 
-    /// Ends when an answer is due and nothing has been heard for too long.
+    /// Completes when a response is pending and nothing has arrived for `silence`.
     async fn doubt(&self, silence: Duration) {
         loop {
             if self.due().is_empty() {
@@ -320,14 +326,14 @@ impl<A: DeserializeOwned + Body> Table<A> {
     }
 }
 
-/// How many questions a connection works on; the sender sleeps while there are none.
+/// Counts the requests in progress on a server connection, so that heartbeats are sent only while there are some.
 #[derive(Default)]
 struct Work {
     under_way: AtomicUsize,
     begun: Notify,
 }
 
-/// Counts a question as long as it is worked on.
+/// A guard that counts one request as in progress until it is dropped.
 struct AtWork(Arc<Work>);
 
 impl AtWork {
@@ -345,7 +351,7 @@ impl Drop for AtWork {
 }
 
 impl Work {
-    /// Ends when it is time for a sign of life.
+    /// Completes when the next heartbeat is due.
     async fn sign_of_life(&self) {
         while self.under_way.load(Ordering::Relaxed) == 0 {
             self.begun.notified().await;
@@ -354,7 +360,7 @@ impl Work {
     }
 }
 
-/// Answers the questions of one connection until it ends.
+/// Serves the requests on one connection until it closes.
 pub(crate) async fn serve<Q, A, F>(stream: Box<dyn Stream>, answer: impl Fn(Q) -> F) -> io::Result<()>
 where
     Q: DeserializeOwned,
@@ -417,7 +423,7 @@ async fn send_answers<A: Serialize>(
     }
 }
 
-/// Lines to many addresses, made on first use.
+/// A pool of RPC clients, one per address, created on first use.
 pub(crate) struct Rpcs<Q, A> {
     dialer: Dialer,
     cluster: SharedClusterId,
@@ -447,7 +453,7 @@ where
         line
     }
 
-    /// Drops the lines to addresses that are no longer wanted.
+    /// Drops the clients for all addresses for which `wanted` returns `false`.
     pub(crate) fn keep(&self, wanted: impl Fn(&str) -> bool) {
         let mut lines = self.by_addr.lock().unwrap_or_else(PoisonError::into_inner);
         let all = mem::take(&mut *lines);

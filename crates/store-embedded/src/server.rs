@@ -1,4 +1,4 @@
-//! The store through one server of the cluster.
+//! The [`Store`] implementation for code that runs in a server's own process.
 
 use std::{sync::Arc, time::Duration};
 
@@ -39,7 +39,7 @@ impl Store for Server {
         Box::pin(async move {
             self.0.ready_to_watch(from).await?;
             if *self.0.stopping.borrow() {
-                return Err(Unavailable { why: "the server is stopping".to_owned() });
+                return Err(Unavailable { why: "the server is shutting down".to_owned() });
             }
             Ok(self.0.shared.watch(prefixes, from))
         })

@@ -1,9 +1,8 @@
-//! Snapshots: the whole state in one file, so that the log before it may go.
+//! Snapshots. Each holds the complete state in one file, so that the log entries before it can be purged.
 //!
-//! `magic | format | header length | header | header crc32c | body`: the header says what the
-//! snapshot covers, how long the body is, its crc32c and the digest of the state in it. A file is
-//! complete and durable before it has its name; it is checked before it is installed and again
-//! when it is loaded.
+//! The layout is `magic | format | header length | header | header crc32c | body`. The header records the log position
+//! that the snapshot covers, the body's length and crc32c, and the digest of the state. A file receives its final name
+//! only once it is complete and durable. It is verified before it is installed, and again whenever it is loaded.
 
 use std::{
     io::{self, Read},
@@ -28,14 +27,14 @@ use crate::{
 
 const MAGIC: &[u8; 8] = b"TENSNAP\n";
 const FORMAT: u8 = 1;
-/// So many files are kept: the newest, and the one before it for people in trouble.
+/// Number of snapshot files to keep: the newest, and the previous one for manual recovery.
 const KEEP: usize = 2;
-/// A header holds a member list; more than this is not one.
+/// Maximum size of a header. A header holds only a member list, so a larger one is corrupt.
 const HEADER_MAX: u32 = 1024 * 1024;
-/// What comes before the body is no longer: magic, format, length, header and its checksum.
+/// Maximum size of everything before the body: magic, format, header length, header and header checksum.
 const START_MAX: u64 = 13 + HEADER_MAX as u64 + 4;
 
-/// What a snapshot covers, and how to check it.
+/// A snapshot's header: the log position and membership that it covers, and the values needed to verify its body.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct Header {
     last: LogId,
@@ -45,7 +44,7 @@ struct Header {
     body_crc: u32,
 }
 
-/// A snapshot file, open: it stays readable when its name goes.
+/// An open snapshot file. It remains readable after the file is unlinked.
 #[derive(Clone, Debug)]
 pub(crate) struct SnapshotFile {
     pub(crate) path: PathBuf,
@@ -53,7 +52,7 @@ pub(crate) struct SnapshotFile {
     pub(crate) len: u64,
 }
 
-/// A checked snapshot in memory.
+/// A verified snapshot in memory.
 #[derive(Debug)]
 pub(crate) struct Content {
     pub(crate) last: LogId,
@@ -68,8 +67,8 @@ pub(crate) struct Snapshots {
     filesystem: Arc<dyn Filesystem>,
     mode: WriterMode,
     incoming: AtomicU64,
-    /// Held while files are written; true when the server has stopped and the directory is no
-    /// longer ours.
+    /// Locked while files are written. The value is `true` once the server has shut down and no longer owns the
+    /// directory.
     closed: Mutex<bool>,
 }
 
@@ -87,7 +86,7 @@ impl Content {
 }
 
 impl Snapshots {
-    /// Takes over the directory: what was left half-written goes.
+    /// Opens the snapshots in a data directory, and removes partially written files.
     pub(crate) fn open(dir: &DataDir, mode: WriterMode) -> Result<Snapshots, EngineError> {
         let (dir, filesystem) = (dir.path().to_owned(), dir.filesystem());
         let snapshots = Snapshots { dir, filesystem, mode, incoming: AtomicU64::new(0), closed: Mutex::new(false) };
@@ -97,12 +96,12 @@ impl Snapshots {
         Ok(snapshots)
     }
 
-    /// Who does the work with these files.
+    /// Returns the mode that selects where snapshot I/O runs.
     pub(crate) fn mode(&self) -> WriterMode {
         self.mode
     }
 
-    /// The newest snapshot, checked. A damaged one is refused, not passed over.
+    /// Loads and verifies the newest snapshot. A corrupt snapshot is an error; there is no fallback to an older one.
     pub(crate) fn newest(&self) -> Result<Option<(SnapshotFile, Content)>, EngineError> {
         let Some(path) = self.complete()?.pop() else { return Ok(None) };
         let file = SnapshotFile::open(&*self.filesystem, &path).map_err(|e| EngineError::io(path.display(), e))?;
@@ -110,7 +109,7 @@ impl Snapshots {
         Ok(Some((file, content)))
     }
 
-    /// Who the members were at the newest snapshot, without reading its state.
+    /// Returns the membership in the newest snapshot, without reading its state.
     pub(crate) fn newest_membership(&self) -> Result<Option<Membership>, EngineError> {
         let Some(path) = self.complete()?.pop() else { return Ok(None) };
         let file = SnapshotFile::open(&*self.filesystem, &path).map_err(|e| EngineError::io(path.display(), e))?;
@@ -120,17 +119,17 @@ impl Snapshots {
         Ok(Some(header.membership))
     }
 
-    /// Waits for what is being written; nothing is written after.
+    /// Waits for any write in progress, and rejects all later writes.
     pub(crate) fn close(&self) {
         *self.closed.lock().unwrap_or_else(PoisonError::into_inner) = true;
     }
 
     fn ours(&self) -> io::Result<MutexGuard<'_, bool>> {
         let closed = self.closed.lock().unwrap_or_else(PoisonError::into_inner);
-        if *closed { Err(io::Error::other("the server has stopped")) } else { Ok(closed) }
+        if *closed { Err(io::Error::other("the server has shut down")) } else { Ok(closed) }
     }
 
-    /// Writes a snapshot; when this returns, it is durable under its name.
+    /// Writes a snapshot. When this returns, the file is durable under its final name.
     pub(crate) fn write(&self, content: &Content) -> io::Result<SnapshotFile> {
         let _ours = self.ours()?;
         let tmp = self.tmp();
@@ -147,7 +146,7 @@ impl Snapshots {
         Ok(SnapshotFile { path: self.name(tmp, content.last)?, file, len })
     }
 
-    /// An empty file to receive a snapshot into.
+    /// Creates an empty temporary file for an incoming snapshot.
     pub(crate) fn receive(&self) -> io::Result<SnapshotFile> {
         let _ours = self.ours()?;
         let path = self.tmp();
@@ -155,12 +154,16 @@ impl Snapshots {
         Ok(SnapshotFile { path, file, len: 0 })
     }
 
-    /// Checks a received snapshot and gives it its name. One that is damaged is removed.
+    /// Verifies a received snapshot and gives it its final name. A corrupt snapshot is removed.
     pub(crate) fn accept(&self, received: &SnapshotFile, meta: &SnapshotMeta) -> io::Result<(SnapshotFile, Content)> {
         let _ours = self.ours()?;
         let content = load(&*received.file).and_then(|content| {
             let promised = content.meta() == *meta;
-            if promised { Ok(content) } else { Err("it is not the snapshot that was announced".to_owned()) }
+            if promised {
+                Ok(content)
+            } else {
+                Err("the snapshot does not match the metadata that the leader sent".to_owned())
+            }
         });
         let content = match content {
             Ok(content) => content,
@@ -177,9 +180,10 @@ impl Snapshots {
         Ok((received.clone(), content))
     }
 
-    /// A reader that has the file open keeps it: there may be newer ones already, and then it goes at once.
+    /// Renames a snapshot to its final name and removes old snapshots. If newer ones already exist, this one may be
+    /// removed immediately, but open handles to it remain readable.
     fn name(&self, tmp: &Path, last: LogId) -> io::Result<PathBuf> {
-        // Fixed width, so that the order of names is the order of snapshots.
+        // The numbers have a fixed width, so that sorting by name sorts the snapshots by age.
         let path = self.dir.join(format!("snapshot-{:020}-{:020}", last.leader_id.term, last.index));
         self.filesystem.rename(tmp, &path)?;
         self.filesystem.sync_names(&self.dir)?;
@@ -187,18 +191,18 @@ impl Snapshots {
         Ok(path)
     }
 
-    /// What cannot be removed now goes with the next snapshot.
+    /// Removes old snapshots. A file that cannot be removed now is retried after the next snapshot.
     fn retire(&self) {
         match self.complete() {
             Ok(complete) => {
                 let old = complete.len().saturating_sub(KEEP);
                 complete[..old].iter().for_each(|path| self.discard(path));
             }
-            Err(e) => tracing::warn!("old snapshots stay for now: {e}"),
+            Err(e) => tracing::warn!("cannot remove old snapshots: {e}; retrying after the next snapshot"),
         }
     }
 
-    /// Removes all of them, durably.
+    /// Durably removes all snapshots.
     pub(crate) fn clear(&self) -> Result<(), EngineError> {
         for path in self.complete()? {
             self.filesystem.remove(&path).map_err(|e| EngineError::io(path.display(), e))?;
@@ -222,16 +226,16 @@ impl Snapshots {
         self.dir.join(format!("snapshot-{}.tmp", self.incoming.fetch_add(1, Ordering::Relaxed)))
     }
 
-    /// Removes what was written or received in part. The name may be gone already; the next start
-    /// sweeps anyway.
+    /// Removes a snapshot file. Errors are only logged: the file may already be gone, and the next start removes
+    /// partial files anyway.
     pub(crate) fn discard(&self, path: &Path) {
         if let Err(e) = self.filesystem.remove(path) {
-            tracing::debug!("{}: {e}", path.display());
+            tracing::debug!("cannot remove {}: {e}", path.display());
         }
     }
 }
 
-/// A snapshot as its file has it: first the magic to the header's checksum, then the body.
+/// Encodes a snapshot file in two parts: everything up to and including the header's checksum, and the body.
 pub(crate) fn encode(content: &Content) -> io::Result<[Vec<u8>; 2]> {
     let body = postcard::to_allocvec(&content.state).map_err(io::Error::other)?;
     let header = Header {
@@ -250,47 +254,47 @@ fn load(file: &dyn FileHandle) -> Result<Content, String> {
     decode(&filesystem::read_all(file).map_err(|e| e.to_string())?)
 }
 
-/// Reads a snapshot and checks all that can be checked.
+/// Decodes a snapshot and verifies its length, checksums and digest.
 pub(crate) fn decode(bytes: &[u8]) -> Result<Content, String> {
     let mut body = bytes;
     let header = header(&mut body)?;
     if body.len() as u64 != header.body_len {
-        return Err(format!("its body has {} bytes, it should have {}", body.len(), header.body_len));
+        return Err(format!("the snapshot body has {} bytes; expected {}", body.len(), header.body_len));
     }
     if crc32c::crc32c(body) != header.body_crc {
-        return Err("the checksum of its body is wrong".to_owned());
+        return Err("the checksum of the snapshot body is wrong".to_owned());
     }
-    let state: StoreState = postcard::from_bytes(body).map_err(|e| format!("its body does not decode: {e}"))?;
+    let state: StoreState = postcard::from_bytes(body).map_err(|e| format!("cannot decode the snapshot body: {e}"))?;
     if state.digest() != header.digest {
-        return Err("the digest of its state is wrong".to_owned());
+        return Err("the digest of the snapshot's state is wrong".to_owned());
     }
     Ok(Content { last: header.last, membership: header.membership, state })
 }
 
-/// Reads what comes before the body, and checks it.
+/// Reads and verifies everything before the body.
 fn header(from: &mut &[u8]) -> Result<Header, String> {
     let mut start = [0; 13];
-    from.read_exact(&mut start).map_err(|_| "it is cut short in its first bytes".to_owned())?;
+    from.read_exact(&mut start).map_err(|_| "the snapshot is truncated before its header".to_owned())?;
     if start[..8] != MAGIC[..] {
-        return Err("it is not a snapshot".to_owned());
+        return Err("the file is not a snapshot".to_owned());
     }
     if start[8] != FORMAT {
-        return Err(format!("its format is {}, this build reads {FORMAT}", start[8]));
+        return Err(format!("the snapshot has format version {}, but this build reads version {FORMAT}", start[8]));
     }
     let header_len = u32::from_le_bytes([start[9], start[10], start[11], start[12]]);
     if header_len > HEADER_MAX {
-        return Err(format!("its header claims {header_len} bytes"));
+        return Err(format!("the snapshot header has an invalid length of {header_len} bytes"));
     }
     let mut header = vec![0; header_len as usize + 4];
-    from.read_exact(&mut header).map_err(|_| "it is cut short in its header".to_owned())?;
+    from.read_exact(&mut header).map_err(|_| "the snapshot header is truncated".to_owned())?;
     let crc = header.split_off(header_len as usize);
     if crc32c::crc32c(&header).to_le_bytes()[..] != crc[..] {
-        return Err("the checksum of its header is wrong".to_owned());
+        return Err("the checksum of the snapshot header is wrong".to_owned());
     }
-    postcard::from_bytes(&header).map_err(|e| format!("its header does not decode: {e}"))
+    postcard::from_bytes(&header).map_err(|e| format!("cannot decode the snapshot header: {e}"))
 }
 
-/// The membership of a member that has heard of none.
+/// Returns the empty membership of a server that has not received one yet.
 pub(crate) fn no_membership() -> Membership {
     StoredMembership::default()
 }

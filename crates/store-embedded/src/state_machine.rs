@@ -1,4 +1,4 @@
-//! The replicated state on this server, and what follows it.
+//! The Raft state machine: this server's copy of the store's state, and the watches on it.
 
 use std::{
     io,
@@ -22,7 +22,7 @@ use crate::{
 
 type Snapshot = openraft::alias::SnapshotOf<Types, SnapshotFile>;
 
-/// How far this server has come. Sent to each task that waits for it.
+/// This server's progress in applying the log. Published to the tasks that wait for it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Mark {
     /// The last applied entry.
@@ -54,19 +54,20 @@ pub(crate) struct Shared {
     mark: watch::Sender<Mark>,
 }
 
-/// The state and the watches that it feeds are under one lock.
+/// The state and its watches, which share one lock.
 struct Inner {
     applied: Applied,
     hub: WatchHub,
 }
 
-/// So many entries are applied before the watches hear of them; the history holds many more.
+/// Maximum number of entries applied before the watches are notified. The change history holds many more than this.
 const PUBLISH_EVERY: usize = 64;
 
-/// The pause before a snapshot that found no room is tried again. It copies the whole state each time.
+/// Delay before retrying a snapshot that ran out of disk space or file descriptors. Each attempt copies the whole
+/// state.
 const AGAIN: Duration = Duration::from_secs(3);
 
-/// What openraft drives.
+/// The state machine that openraft drives.
 #[derive(Clone)]
 pub(crate) struct StateMachine {
     shared: Arc<Shared>,
@@ -74,7 +75,7 @@ pub(crate) struct StateMachine {
     current: Arc<Mutex<Option<(SnapshotMeta, SnapshotFile)>>>,
 }
 
-/// Builds a snapshot of one moment, away from the task that applies.
+/// Builds a point-in-time snapshot outside the task that applies entries.
 pub(crate) struct Builder {
     machine: StateMachine,
 }
@@ -88,7 +89,7 @@ impl Shared {
         self.inner.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Looks at the state as of the last applied entry. Not to be done for long.
+    /// Calls a closure with the state as of the last applied entry. The closure holds the read lock, so keep it short.
     pub(crate) fn look<T>(&self, look: impl FnOnce(&Applied) -> T) -> T {
         look(&self.read().applied)
     }
@@ -99,22 +100,22 @@ impl Shared {
         hub.open(&applied.state, prefixes, from)
     }
 
-    /// Tells watches at rest how far the store has come.
+    /// Reports the store's current revision to idle watches.
     pub(crate) fn tick(&self) {
         self.write().hub.tick();
     }
 
-    /// Forgets the changes of the past. Other servers need not.
+    /// Discards this server's change history. Other servers are not affected.
     pub(crate) fn forget_history(&self) {
         self.write().applied.state.forget_history();
     }
 
-    /// Ends every watch, because the server ends.
+    /// Closes every watch. Called on shutdown.
     pub(crate) fn cut(&self) {
         self.write().hub.cut();
     }
 
-    /// Follows the progress. Only a hint: the state itself is read under its lock.
+    /// Subscribes to this server's progress. The value is only a hint; read the state itself under its lock.
     pub(crate) fn follow(&self) -> watch::Receiver<Mark> {
         self.mark.subscribe()
     }
@@ -134,7 +135,7 @@ impl Shared {
 }
 
 impl Applied {
-    /// What a snapshot holds; nothing without one.
+    /// Returns the state in a snapshot, or the empty state if there is no snapshot.
     pub(crate) fn of(snapshot: Option<Content>) -> Applied {
         match snapshot {
             Some(Content { last, membership, state }) => Applied { last: Some(last), membership, state },
@@ -151,7 +152,7 @@ impl Applied {
                 Outcome::Nothing
             }
             EntryPayload::Normal(Proposal { command, measured_by }) => match measured_by {
-                // Every replica sees the same log id, so all refuse alike.
+                // The check is deterministic, because every replica sees the same log ID.
                 Some(leadership) if leadership != entry.log_id.leader_id => Outcome::Stale,
                 _ => Outcome::Reply(self.state.apply(command)),
             },
@@ -182,8 +183,8 @@ impl StateMachine {
         Arc::clone(&self.snapshots)
     }
 
-    /// One is built beside the entries that are applied: meanwhile a newer one may have been installed,
-    /// and the log that the older one needs is gone then.
+    /// Records the current snapshot, unless a newer one is already recorded. A newer one may have been installed while
+    /// this one was being built, and the log entries that follow the older one are then gone.
     fn set_current(&self, meta: SnapshotMeta, file: SnapshotFile) {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         if current.as_ref().is_none_or(|(known, _)| known.last_log_id <= meta.last_log_id) {
@@ -191,16 +192,17 @@ impl StateMachine {
         }
     }
 
-    /// Blocking: copies the state under its lock, then encodes and writes without it.
+    /// Builds a snapshot. Copies the state under its lock, then encodes and writes it without the lock. This call
+    /// blocks.
     fn build(&self) -> io::Result<Snapshot> {
         self.keep(self.copy()?)
     }
 
     fn copy(&self) -> io::Result<Content> {
         let Applied { last, membership, mut state } = self.shared.look(Applied::clone);
-        // The history may be many times larger than the state, and only spares readers a list.
+        // Omit the history. It can be many times larger than the state, and only saves watchers a full listing.
         state.forget_history();
-        let last = last.ok_or_else(|| io::Error::other("there is nothing to take a snapshot of"))?;
+        let last = last.ok_or_else(|| io::Error::other("cannot take a snapshot before any entry has been applied"))?;
         Ok(Content { last, membership, state })
     }
 
@@ -266,15 +268,16 @@ impl RaftStateMachine<Types> for StateMachine {
 impl RaftSnapshotBuilder<Types> for Builder {
     type SnapshotData = SnapshotFile;
 
-    /// An error would end the consensus engine. What lacks only room is tried again: until then the log
-    /// keeps everything, and a log that cannot be written ends the process by itself.
+    /// Builds a snapshot, retrying while disk space or file descriptors are exhausted, because returning an error would
+    /// stop openraft. The log keeps all entries in the meantime, and the process exits if the log cannot be written
+    /// either.
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         loop {
             let machine = self.machine.clone();
             let run = machine.snapshots.mode();
             match run.run(move || machine.build()).await {
                 Err(e) if filesystem::lacks_room(&e) => {
-                    tracing::warn!("no snapshot could be taken ({e}); it is tried again in {AGAIN:?}");
+                    tracing::warn!("cannot write a snapshot: {e}; retrying in {AGAIN:?}");
                     tokio::time::sleep(AGAIN).await;
                 }
                 built => return built,
@@ -290,7 +293,7 @@ mod tests {
     use super::*;
     use crate::{data_dir::DataDir, filesystem::System, log::WriterMode, raft::Vote};
 
-    /// A server's machine in a directory, with a snapshot of each of those entries.
+    /// Creates a state machine in `dir`, and takes a snapshot at each of the given log indexes.
     fn machine(dir: &std::path::Path, entries: &[u64]) -> StateMachine {
         let dir = DataDir::lock(dir, Arc::new(System)).unwrap();
         let machine = StateMachine::new(Snapshots::open(&dir, WriterMode::Thread).unwrap(), None);

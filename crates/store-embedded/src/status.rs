@@ -1,4 +1,4 @@
-//! What a server can say about its cluster.
+//! The cluster status that a server reports.
 
 use std::collections::BTreeSet;
 
@@ -10,55 +10,54 @@ use crate::{
     raft::{Member, Metrics},
 };
 
-/// A look at the cluster from one server.
+/// The status of the cluster, as seen by one server.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct EngineStatus {
-    /// The cluster's random id, drawn when it was founded.
+    /// The cluster's random ID, generated when it was bootstrapped.
     pub cluster: u128,
-    /// This server; 0 if it is no member of a consensus group ([`Gate`](crate::Gate)).
+    /// This server's member ID, or 0 if it is not a Raft member (see [`Gate`](crate::Gate)).
     pub id: u64,
-    /// Who leads, as far as this server knows.
+    /// The member ID of the leader, as far as this server knows.
     pub leader: Option<u64>,
     /// The term of the last election this server knows of.
     pub term: u64,
-    /// All servers, in order of their ids.
+    /// All servers, ordered by ID.
     pub members: Vec<MemberStatus>,
     /// The last log index that this server knows to be committed.
     pub committed: Option<u64>,
     /// The last log index that this server has applied.
     pub applied: Option<u64>,
-    /// Whether the leader has heard from a quorum lately (a server that is not the leader: whether
-    /// the leader said so lately).
+    /// Whether a quorum has recently responded to the leader. On a follower: whether the leader recently reported that.
     pub has_quorum: bool,
 }
 
 /// One server of the cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct MemberStatus {
-    /// Its id, never used for another server; 0 if there is no consensus group.
+    /// The member ID, which is never reused. It is 0 if the cluster uses an external store.
     pub id: u64,
-    /// Its name, for people.
+    /// The server's human-readable name.
     pub name: String,
-    /// Where it listens for other servers and for clients of the store.
+    /// The address on which the server listens for other servers and store clients.
     pub addr: String,
-    /// Whether it votes; else it is a learner.
+    /// Whether the server is a voter rather than a learner.
     pub voter: bool,
-    /// Whether the leader has heard from it lately; `None` when no leader says.
+    /// Whether the server has recently responded to the leader. `None` if no leader has reported on it.
     pub reachable: Option<bool>,
 }
 
 impl EngineStatus {
-    /// The servers that vote.
+    /// Returns the voters.
     pub fn voters(&self) -> impl Iterator<Item = &MemberStatus> {
         self.members.iter().filter(|member| member.voter)
     }
 
-    /// The servers that only follow.
+    /// Returns the learners, which replicate the log but do not vote.
     pub fn learners(&self) -> impl Iterator<Item = &MemberStatus> {
         self.members.iter().filter(|member| !member.voter)
     }
 
-    /// The server that leads, if it is known.
+    /// Returns the leader, if it is known.
     pub fn leading(&self) -> Option<&MemberStatus> {
         self.members.iter().find(|member| Some(member.id) == self.leader)
     }
@@ -70,7 +69,7 @@ impl Core {
         let leads = metrics.state.is_leader();
         let fresh = self.timing.membership + self.timing.election_max * 2;
         let heard = self.heard().filter(|(at, _)| at.elapsed() < fresh);
-        // What the former leader said lately counts under the next one: a quorum has just elected it.
+        // A recent report from the previous leader still counts, because a quorum has just elected the new one.
         let said = metrics.current_leader.is_some() && heard.as_ref().is_some_and(|(_, s)| s.has_quorum);
         let has_quorum = if leads { self.has_quorum(&metrics) } else { said };
         let heard = heard.filter(|(_, status)| Some(status.id) == metrics.current_leader);

@@ -1,7 +1,8 @@
 //! Probes the `--join` addresses and the members that are not known to be reachable.
 //!
-//! The survey needs no leader and no quorum. It finds members that have returned at a new address, so that consensus
-//! can dial them before their move is committed. It also reports other clusters, and why a member is unreachable.
+//! The survey needs no leader and no quorum. It finds members that have returned at a new address, so that Raft can
+//! connect to them before the address change is committed. It also reports other clusters, and why a member is
+//! unreachable.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,10 +31,10 @@ const INTERVAL_WITHOUT_QUORUM: Duration = Duration::from_secs(1);
 /// clear the report.
 const OTHER_CLUSTER_GRACE: Duration = Duration::from_secs(8);
 
-/// What a server has found at its `--join` addresses and at the addresses of other members.
+/// The results of a server's probes of its `--join` addresses and of the other members' addresses.
 #[derive(Clone, Default, Debug, PartialEq)]
 pub struct PeerSurvey {
-    /// The `--join` addresses that respond for another cluster.
+    /// The `--join` addresses at which a server of another cluster responds.
     pub other_clusters: Vec<String>,
     /// The `--join` addresses that reject this server, each with the reason.
     pub rejecting: BTreeMap<String, String>,
@@ -41,7 +42,7 @@ pub struct PeerSurvey {
     pub unreachable: BTreeMap<String, String>,
 }
 
-/// The results of the latest round.
+/// The results of the latest round of probes.
 #[derive(Debug, Default)]
 pub(crate) struct Survey(Mutex<SurveyState>);
 
@@ -50,22 +51,22 @@ struct SurveyState {
     moved: BTreeMap<u64, Moved>,
     /// The addresses that members have announced to this server. They are probed like `--join` addresses.
     announced: BTreeMap<u64, String>,
-    /// When each address last responded for another cluster.
+    /// The last time at which a server of another cluster responded at each address.
     other_clusters: BTreeMap<String, Instant>,
     rejecting: BTreeMap<String, String>,
     unreachable: BTreeMap<u64, String>,
 }
 
-/// A member that responds at another address than the recorded one.
+/// A member that responds at an address other than its recorded one.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Moved {
     recorded: String,
     found: String,
 }
 
-/// What a probe found at an address.
+/// The result of probing one address.
 enum Sighting {
-    /// The member of this cluster with this id.
+    /// The member of this cluster with this ID.
     Ours(u64),
     Other(Probed),
 }
@@ -75,7 +76,7 @@ impl Survey {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Where to dial a member that has this recorded address.
+    /// Returns the address to connect to for a member: where the survey found it if it has moved, otherwise `recorded`.
     pub(crate) fn address(&self, member: u64, recorded: String) -> String {
         match self.state().moved.get(&member) {
             Some(moved) if moved.recorded == recorded => moved.found.clone(),
@@ -83,14 +84,14 @@ impl Survey {
         }
     }
 
-    /// Notes that a member asks to be recorded at this address. Without a leader that request fails, but it is how a
-    /// server without `--join` finds the others.
+    /// Records that a member has requested a change of its address to `addr`. Without a leader that request fails, but
+    /// the address still lets a server without `--join` find the others.
     pub(crate) fn announced(&self, member: u64, addr: &str) {
         self.state().announced.insert(member, addr.to_owned());
     }
 }
 
-/// Runs a round at each interval, and as soon as a member's address or reachability changes.
+/// Runs a round of probes periodically, and whenever a member's address or reachability changes.
 pub(crate) async fn run(core: Arc<Core>) {
     let mut last: Option<(Instant, Vec<MemberStatus>)> = None;
     loop {
@@ -129,7 +130,7 @@ impl Core {
         let others = status.members.iter().filter(|member| member.id != self.me);
         let (reachable, missing): (Vec<&MemberStatus>, Vec<&MemberStatus>) =
             others.partition(|member| member.reachable == Some(true) && !moved.contains(&member.id));
-        // Consensus dials the applied address, which is older than the one in the log until a leader is elected.
+        // Raft connects to the address in the applied state, which lags behind the log until a leader is elected.
         let missing: Vec<(&MemberStatus, String)> =
             missing.into_iter().map(|member| (member, self.applied_address(member))).collect();
 
@@ -160,7 +161,7 @@ impl Core {
             Ok(Greeting::Newcomer(_)) => return Sighting::Other(Probed::Newcomer),
             Err(error) => return Sighting::Other(Probed::from_error(&error)),
         };
-        // On the same connection, because a load balancer may send the next one to another server.
+        // Reuse the connection, because a load balancer may route a new one to a different server.
         let why = match tokio::time::timeout(self.timing.rpc, member_id(&mut stream)).await {
             Ok(Ok(id)) => return Sighting::Ours(id),
             Ok(Err(error)) => describe(&error),
@@ -174,7 +175,7 @@ async fn member_id(stream: &mut Box<dyn Stream>) -> io::Result<u64> {
     frame::send(stream, &Numbered { number: 1, body: Ask { relayed: true, request: Request::Status } }).await?;
     loop {
         let message = frame::read(stream, FRAME_MAX).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
-        // An empty frame is a sign of life.
+        // An empty frame is a heartbeat.
         if !message.is_empty() {
             return match frame::decode::<Numbered<Response>>(&message)?.body {
                 Response::Status(status) => Ok(status.id),
@@ -185,7 +186,8 @@ async fn member_id(stream: &mut Box<dyn Stream>) -> io::Result<u64> {
 }
 
 impl SurveyState {
-    /// `missing` has the members that were looked for, each with its recorded address.
+    /// Records which members have moved and which are unreachable. `missing` lists the members that were probed, each
+    /// with its recorded address.
     fn record_members(&mut self, missing: &[(&MemberStatus, String)], sightings: &BTreeMap<String, Sighting>) {
         let before = std::mem::take(&mut self.moved);
         self.unreachable.clear();
@@ -193,7 +195,7 @@ impl SurveyState {
             let is_member = |sighting: &Sighting| matches!(sighting, Sighting::Ours(id) if *id == member.id);
             let why = match sightings.get(recorded) {
                 Some(sighting) if is_member(sighting) && member.reachable == Some(false) => {
-                    "it responds to this server, but the leader does not reach it".to_owned()
+                    "it responds to this server, but the leader cannot reach it".to_owned()
                 }
                 Some(sighting) if !is_member(sighting) => {
                     if let Some((found, _)) = sightings.iter().find(|(_, sighting)| is_member(sighting)) {
@@ -254,7 +256,7 @@ impl Sighting {
 mod tests {
     use super::*;
 
-    /// The survey after a round that looked for member 2, which is recorded at `old`.
+    /// Returns the survey after a round that probed for member 2, whose recorded address is `old`.
     fn after<const N: usize>(sightings: [(&str, Sighting); N]) -> Survey {
         let member = MemberStatus { id: 2, name: "b".to_owned(), addr: "old".to_owned(), voter: true, reachable: None };
         let sightings = sightings.into_iter().map(|(addr, sighting)| (addr.to_owned(), sighting)).collect();

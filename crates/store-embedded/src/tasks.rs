@@ -1,4 +1,4 @@
-//! What a server does by itself, a few times a second: nothing here is busy at rest.
+//! A server's background tasks. They run a few times per second, and do almost no work while the store is idle.
 
 use std::{
     collections::BTreeSet,
@@ -21,13 +21,14 @@ use crate::{
     wire::{Ask, Request, Response},
 };
 
-/// When a snapshot is due by size, and how much log may stay behind it.
+/// Size limit of the log. A snapshot is due after `bytes` of new entries, and the log is purged up to the snapshot when
+/// it holds more than twice that.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Compaction {
     pub(crate) bytes: u64,
 }
 
-/// Starts all of it. Every task ends when the server stops.
+/// Spawns all background tasks. Each one exits when the server shuts down.
 pub(crate) fn start(core: &Arc<Core>, compaction: Compaction, fatal: FatalHook) {
     tokio::spawn(until_stopped(Arc::clone(core), progress(Arc::clone(core))));
     tokio::spawn(until_stopped(Arc::clone(core), survey::run(Arc::clone(core))));
@@ -52,7 +53,7 @@ fn every(period: Duration) -> tokio::time::Interval {
     ticks
 }
 
-/// Watches at rest hear how far the store has come.
+/// Periodically reports the store's current revision to idle watches.
 async fn progress(core: Arc<Core>) {
     let mut ticks = every(core.timing.progress);
     loop {
@@ -61,8 +62,8 @@ async fn progress(core: Arc<Core>) {
     }
 }
 
-/// The leader looks for leases whose time is over, proves that it still leads, and proposes their
-/// end in its own name.
+/// Expires leases. The leader scans for leases past their deadline, confirms its leadership with a quorum, and proposes
+/// each expiry under that leadership.
 async fn end_leases(core: Arc<Core>) {
     let patience = core.timing.lease_scan * 5;
     let mut ticks = every(core.timing.lease_scan);
@@ -89,14 +90,17 @@ async fn end_leases(core: Arc<Core>) {
 async fn propose_end(core: Arc<Core>, leadership: Leadership, lease: tenure_store::LeaseId) {
     let proposal = Proposal { command: Command::Revoke(lease), measured_by: Some(leadership) };
     match core.propose(proposal).await {
-        Proposed::Applied(_) => tracing::info!("{lease} was not renewed in time and has ended"),
+        Proposed::Applied(_) => tracing::info!("{lease} expired because it was not renewed in time"),
         Proposed::Elsewhere(_) => core.lessor.spare(leadership, lease),
-        // It may still happen; it is not renewed until that is known or somebody else leads.
-        Proposed::Unknown(why) => tracing::warn!("the end of {lease} was proposed, with unknown outcome: {why}"),
+        // The expiry may still commit, so the lease stays unrenewable until it does or the leader changes.
+        Proposed::Unknown(why) => tracing::warn!(
+            "cannot confirm that the expiry of {lease} was committed: {why}; this leader will not renew the lease"
+        ),
     }
 }
 
-/// The leader keeps the voters odd; the others ask it how everybody is.
+/// Maintains the membership. The leader keeps the number of voters odd; the other servers poll it for the members'
+/// status.
 async fn look_after_members(core: Arc<Core>) {
     let mut ticks = every(core.timing.membership);
     loop {
@@ -122,7 +126,7 @@ async fn listen_to_the_leader(core: &Core) {
 }
 
 impl Core {
-    /// Where the other members are recorded, or where the survey has found them since.
+    /// Returns the other members' addresses: the recorded ones, or newer ones that the survey has found.
     fn addresses_of_others(&self) -> Vec<String> {
         let recorded: Vec<(u64, String)> = self.shared.look(|applied| {
             let nodes = applied.membership.nodes().filter(|(id, _)| **id != self.me);
@@ -131,7 +135,7 @@ impl Core {
         recorded.into_iter().map(|(id, addr)| self.survey.address(id, addr)).collect()
     }
 
-    /// Connections to servers that are no members any more are of no use.
+    /// Closes the connections to servers that are no longer members.
     fn forget_strangers(&self) {
         let addrs: Vec<String> =
             self.shared.look(|applied| applied.membership.nodes().map(|(_, node)| node.addr.clone()).collect());
@@ -139,7 +143,8 @@ impl Core {
     }
 }
 
-/// openraft takes a snapshot every so many entries; large entries make one due earlier.
+/// Triggers snapshots by log size. openraft counts only entries, so large entries would otherwise let the log grow too
+/// big.
 async fn compact(core: Arc<Core>, compaction: Compaction) {
     let mut ticks = every(Duration::from_millis(500));
     let (mut covered, _) = core.log.volume();
@@ -152,7 +157,7 @@ async fn compact(core: Arc<Core>, compaction: Compaction) {
                 return;
             }
         }
-        // What is kept for followers that lag must not grow without a bound either.
+        // Also limit the size of the log that is retained for lagging followers.
         let snapshot = core.metrics().snapshot;
         if let Some(snapshot) = snapshot.filter(|_| kept as u64 > compaction.bytes * 2)
             && core.raft.trigger().purge_log(snapshot.index).await.is_err()
@@ -162,17 +167,17 @@ async fn compact(core: Arc<Core>, compaction: Compaction) {
     }
 }
 
-/// Nobody tells a server that it was removed, while it was away or silent for long. So it asks, unless the leader has
-/// lately counted it among the members.
+/// Detects that this server was removed from the cluster while it was unreachable, because no notification is sent.
+/// Checks with the other servers unless the leader has recently listed this one as a member.
 async fn ask_whether_removed(core: Arc<Core>, fatal: FatalHook) {
     loop {
-        // The start has just asked.
+        // Sleep first, because startup has just made the same check.
         tokio::time::sleep(core.timing.election_max).await;
         if core.is_counted() || core.members.is_leaving.load(Ordering::Relaxed) {
             continue;
         }
         if core.was_removed().await && !core.members.is_leaving.load(Ordering::Relaxed) {
-            return fatal.pull(format!("member {} was removed from the cluster meanwhile", core.me));
+            return fatal.pull(format!("this server (member {}) has been removed from the cluster", core.me));
         }
     }
 }
@@ -185,18 +190,18 @@ impl Core {
         self.leadership().is_some() || self.heard().is_some_and(lately)
     }
 
-    /// Whether the others say that this server is no member any more.
+    /// Whether the other servers report that this server is no longer a member.
     pub(crate) async fn was_removed(&self) -> bool {
-        // Who has never heard from a leader knows only whom it was told of.
+        // Include the `--join` addresses, because a server that has never reached a leader knows no members.
         let others: BTreeSet<String> = self.addresses_of_others().into_iter().chain(self.hints.clone()).collect();
         rejoin::was_removed(&self.lines, self.me, others.iter().filter(|addr| **addr != self.addr), &self.timing).await
     }
 }
 
-/// After a restart under another name or address, the members are told.
+/// Sends this server's new name or address to the cluster, if either changed across a restart.
 async fn announce_address(core: Arc<Core>) {
     loop {
-        // Nothing may be applied before a leader is elected, so the membership in the log counts too.
+        // Check the membership in the log too, because entries may not be applied until a leader is elected.
         let applied = core.shared.look(|applied| applied.membership.get_node(&core.me).cloned());
         let latest = core.metrics().membership_config.get_node(&core.me).cloned();
         let is_outdated = |node: &Member| node.addr != core.addr || node.name != core.name;
@@ -211,8 +216,9 @@ async fn announce_address(core: Arc<Core>) {
 }
 
 impl Core {
-    /// The leader may not reach us where we are now, so we may not know it, and any member may. Nobody is
-    /// asked to wait for a leader: it may be this server before long.
+    /// Sends an address change to every known server. The leader may be unable to reach the new address, so this server
+    /// may not know the leader while others do. The requests do not wait for an election, because this server may soon
+    /// be the leader itself.
     async fn announce(&self, request: Request) {
         if let Response::Done = self.here(request.clone()).await {
             return;
@@ -234,18 +240,18 @@ impl Core {
     }
 }
 
-/// The consensus engine stops by itself only when it must not go on.
+/// Triggers the fatal hook if openraft stops unexpectedly, which it does only after an unrecoverable error.
 async fn mind_the_engine(core: Arc<Core>, fatal: FatalHook) {
     let mut metrics = core.raft.metrics();
     loop {
         let failed = metrics.borrow_watched().running_state.clone().err();
         let why = match failed {
             Some(e) => e.to_string(),
-            None if metrics.changed().await.is_err() => "it is gone without a word".to_owned(),
+            None if metrics.changed().await.is_err() => "its task exited without reporting an error".to_owned(),
             None => continue,
         };
         if !*core.stopping.borrow() {
-            fatal.pull(format!("the consensus engine stopped: {why}"));
+            fatal.pull(format!("Raft stopped unexpectedly: {why}"));
         }
         return;
     }

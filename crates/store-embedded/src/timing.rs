@@ -1,4 +1,4 @@
-//! Every duration of the engine, in one place.
+//! The configurable timeouts and intervals of the embedded store.
 
 use std::time::Duration;
 
@@ -6,37 +6,37 @@ use tenure_store::PROGRESS_INTERVAL;
 
 use crate::votes::Patience;
 
-/// How fast the engine reacts, and how long it waits.
+/// Timeouts and intervals of the embedded store.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RaftTiming {
-    /// The leader's beat to every other server. Default 60 ms.
+    /// Interval between the leader's heartbeats to each other server. Default 60 ms.
     pub heartbeat: Duration,
-    /// The shortest time without a beat after which a voter stands for election. Default 300 ms.
+    /// Minimum election timeout: the time without a heartbeat after which a voter may start an election. Default 300
+    /// ms.
     pub election_min: Duration,
-    /// The longest; also the leader's lease: a leader that has not heard from a quorum for so long
-    /// takes no more writes. Default 600 ms.
+    /// Maximum election timeout. It is also the leader lease: a leader that has had no response from a quorum for this
+    /// long stops accepting writes. Default 600 ms.
     pub election_max: Duration,
-    /// How long a message to another server may take before the connection is given up. Default
-    /// 800 ms.
+    /// Timeout for a request to another server, after which the connection is dropped. Default 800 ms.
     pub rpc: Duration,
-    /// How long to try for a connection. Default 400 ms.
+    /// Timeout for opening a connection. Default 400 ms.
     pub connect: Duration,
-    /// How long a commit that surely was not proposed is offered again (no leader is known, an
-    /// election is on) before it is answered as unavailable. Default 2 s.
+    /// How long to retry a commit that was definitely not proposed, for example during an election, before failing it
+    /// as unavailable. Default 2 s.
     pub offer: Duration,
-    /// How long a proposed commit may take before its outcome is called unknown. Default 5 s.
+    /// Timeout for a proposed commit, after which its outcome is reported as unknown. Default 5 s.
     pub commit: Duration,
-    /// How often the leader looks for leases whose time is over. Default 80 ms.
+    /// Interval between the leader's scans for expired leases. Default 80 ms.
     pub lease_scan: Duration,
     /// How often an idle watch receives the latest revision. Default [`PROGRESS_INTERVAL`].
     pub progress: Duration,
-    /// How often the leader looks whether members should be promoted. Default 300 ms.
+    /// Interval at which the leader checks whether learners should be promoted. Default 300 ms.
     pub membership: Duration,
-    /// How long a voter may be silent before a learner that is ready gets its vote. Default 10 s.
+    /// How long a voter may be unreachable before a learner that has caught up takes over its vote. Default 10 s.
     pub relief: Duration,
-    /// How long a server without a vote may be silent before it is no member any more. Default 1 h.
+    /// How long a learner may be unreachable before it is removed from the cluster. Default 1 h.
     pub forget: Duration,
-    /// How long a start waits for the cluster to take it in. Default 30 s.
+    /// Timeout for joining a cluster at startup. Default 30 s.
     pub join: Duration,
 }
 
@@ -66,17 +66,20 @@ impl RaftTiming {
         Patience { vote: self.relief, seat: self.forget }
     }
 
-    /// Says what makes the timings contradict each other, if anything.
+    /// Returns an error message if the settings are inconsistent.
     pub fn complaint(&self) -> Option<String> {
         let complain = |why: &str| Some(why.to_owned());
         if self.heartbeat.is_zero() || self.election_min.is_zero() {
             return complain("heartbeat and election_min must not be zero");
         }
         if self.election_max <= self.election_min {
-            return complain("election_max must be longer than election_min, or elections tie");
+            return complain("election_max must be longer than election_min, to avoid split votes");
         }
         if self.heartbeat * 2 >= self.election_min {
-            return complain("election_min must be longer than two heartbeats, or one late beat costs a leader");
+            return complain(
+                "election_min must be longer than two heartbeats, so that one late heartbeat does not trigger an \
+                 election",
+            );
         }
         None
     }

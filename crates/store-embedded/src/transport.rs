@@ -1,5 +1,4 @@
-//! How bytes travel between processes: behind one trait, so that a simulator or a test can cut,
-//! delay and heal.
+//! The network transport. It is a trait so that simulators and tests can partition, delay and heal the network.
 
 use std::{fmt::Debug, io, net::SocketAddr};
 
@@ -9,52 +8,52 @@ use tokio::{
     net::{TcpListener, TcpStream},
 };
 
-/// A connection: ordered, reliable until it breaks.
+/// A connection: an ordered byte stream that is reliable until it breaks.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-/// What a connection is opened for, so that a simulator or a test can treat them differently; plain
-/// [`TcpTransport`] does not.
+/// The purpose of a connection. Simulators and tests use it to treat connections differently; [`TcpTransport`] ignores
+/// it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum LinkPurpose {
-    /// Votes, beats and log entries between servers.
+    /// Raft votes, heartbeats and log entries.
     Consensus,
-    /// A snapshot, from one server to another.
+    /// A snapshot transfer between servers.
     Snapshot,
-    /// Requests to the store, and between servers.
+    /// Store requests, from clients or other servers.
     Store,
-    /// One watch.
+    /// A single watch.
     Watch,
-    /// The application's datagrams.
+    /// Application datagrams.
     App,
-    /// Word between servers that there is more to read.
+    /// Notifications between servers that an external store has new data.
     More,
 }
 
-/// Makes and takes connections.
+/// Opens outgoing connections and listens for incoming ones.
 pub trait Transport: Debug + Send + Sync + 'static {
-    /// Opens a connection to `addr` (`host:port`). The caller sets the deadline.
+    /// Opens a connection to `addr` (`host:port`). The caller applies the timeout.
     fn connect<'a>(&'a self, addr: &'a str, purpose: LinkPurpose) -> BoxFuture<'a, io::Result<Box<dyn Stream>>>;
 
-    /// The addresses behind a name. Without names, it is the only one.
+    /// Resolves a name to its addresses. The default implementation returns the name unchanged.
     fn resolve<'a>(&'a self, name: &'a str) -> BoxFuture<'a, io::Result<Vec<String>>> {
         Box::pin(std::future::ready(Ok(vec![name.to_owned()])))
     }
 
-    /// Listens on `addr`; port 0 takes a free one.
+    /// Listens on `addr`. Port 0 picks a free port.
     fn listen<'a>(&'a self, addr: &'a str) -> BoxFuture<'a, io::Result<Box<dyn Listener>>>;
 }
 
-/// Takes connections.
+/// Accepts incoming connections.
 pub trait Listener: Send + 'static {
-    /// Where it listens.
+    /// Returns the local address of the listener.
     fn addr(&self) -> io::Result<SocketAddr>;
 
-    /// The next connection, and where it came from.
+    /// Accepts the next connection, and returns it with the peer's address.
     fn accept(&mut self) -> BoxFuture<'_, io::Result<(Box<dyn Stream>, SocketAddr)>>;
 }
 
-/// Plain TCP, without delaying small messages.
+/// Plain TCP with `TCP_NODELAY` set.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct TcpTransport;
 

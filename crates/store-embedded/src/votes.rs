@@ -1,48 +1,49 @@
-//! Who votes: a function of what the leader sees.
+//! Decides which members vote, as a pure function of the leader's view.
 //!
-//! Servers vote in odd numbers up to five: a second or fourth one learns until the next comes. A voter that is
-//! silent for long loses its vote to a learner that is ready; without one, five become three. Three stay three: who
-//! is only cut off comes back with its disk, and two of three are enough until then.
+//! The number of voters is odd and at most five, so a second or fourth server stays a learner until the next one joins.
+//! A voter that is unreachable for too long loses its vote to a learner that has caught up. If there is no such
+//! learner, five voters shrink to three. Three voters never shrink: a server that is merely partitioned returns with
+//! its disk, and two of three are a quorum until then.
 
 use std::{collections::BTreeSet, time::Duration};
 
-/// The most servers that vote.
+/// Maximum number of voters.
 const VOTERS_MAX: usize = 5;
-/// Silence alone leaves no fewer.
+/// Demoting unreachable voters never leaves fewer voters than this.
 const VOTERS_LEFT: usize = 3;
 
-/// A server as the leader sees it.
+/// The leader's view of one member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct MemberView {
     pub(crate) id: u64,
     pub(crate) voter: bool,
-    /// The leader has heard from it lately and it lacks little.
+    /// Whether the member has responded recently and its log is nearly up to date.
     pub(crate) ready: bool,
-    /// The leader has heard nothing from it for so long. No leader can say that of a time before its own.
+    /// Time since the member last responded to the leader. It never includes time before the current leadership.
     pub(crate) silent: Duration,
-    /// Another member that is heard has its name or its address.
+    /// Whether another, reachable member has the same name or address.
     pub(crate) replaced: bool,
 }
 
-/// How long a silent server keeps what it has.
+/// Timeouts after which an unreachable member is demoted or removed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Patience {
-    /// Its vote, if there is somebody for it.
+    /// Time after which an unreachable voter loses its vote, provided that enough voters remain.
     pub(crate) vote: Duration,
-    /// Its seat, if it does not vote.
+    /// Time after which an unreachable learner is removed from the cluster.
     pub(crate) seat: Duration,
 }
 
-/// What is to change next.
+/// The next membership change.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Step {
-    /// These vote.
+    /// Make exactly these members the voters.
     Vote(BTreeSet<u64>),
-    /// That one is no member any more.
+    /// Remove this member from the cluster.
     Forget(u64),
 }
 
-/// The next change, if one is due.
+/// Returns the next membership change, if one is due.
 pub(crate) fn next(seats: &[MemberView], leader: u64, patience: &Patience) -> Option<Step> {
     let forgotten = |seat: &&MemberView| {
         !seat.voter && (seat.silent >= patience.seat || seat.replaced && seat.silent >= patience.vote)
@@ -53,20 +54,20 @@ pub(crate) fn next(seats: &[MemberView], leader: u64, patience: &Patience) -> Op
         .or_else(|| seats.iter().find(forgotten).map(|seat| Step::Forget(seat.id)))
 }
 
-/// The voters without one that has been silent for long.
+/// Returns the new set of voters if a voter has been unreachable for too long and can be demoted.
 fn relief(seats: &[MemberView], leader: u64, patience: Duration) -> Option<BTreeSet<u64>> {
     let silent = seats.iter().find(|seat| seat.voter && seat.id != leader && seat.silent >= patience)?;
     let voters = without(seats, silent.id, leader);
     (voters.len() >= VOTERS_LEFT).then_some(voters)
 }
 
-/// How many of so many servers should vote.
+/// Returns the number of voters that a cluster with this many servers should have.
 pub(crate) fn target(servers: usize) -> usize {
     let possible = servers.min(VOTERS_MAX);
     if possible.is_multiple_of(2) { possible.saturating_sub(1) } else { possible }
 }
 
-/// The voters after a promotion.
+/// Returns the new set of voters if learners can be promoted.
 fn promotion(seats: &[MemberView]) -> Option<BTreeSet<u64>> {
     let mut voters: BTreeSet<u64> = seats.iter().filter(|seat| seat.voter).map(|seat| seat.id).collect();
     let ready: Vec<u64> = seats.iter().filter(|seat| !seat.voter && seat.ready).map(|seat| seat.id).collect();
@@ -78,8 +79,8 @@ fn promotion(seats: &[MemberView]) -> Option<BTreeSet<u64>> {
     Some(voters)
 }
 
-/// The voters without a member: a ready learner takes its place; where there is none, another
-/// voter steps back rather than leave an even number. Never the leader.
+/// Returns the set of voters after `member` is removed. To keep the number odd, a learner that has caught up is
+/// promoted or, if there is none, another voter is demoted. The leader is never demoted.
 pub(crate) fn without(seats: &[MemberView], member: u64, leader: u64) -> BTreeSet<u64> {
     let rest: Vec<MemberView> = seats.iter().filter(|seat| seat.id != member).copied().collect();
     let mut voters: BTreeSet<u64> = rest.iter().filter(|seat| seat.voter).map(|seat| seat.id).collect();
@@ -110,7 +111,7 @@ mod tests {
         voters.chain(ready.iter().map(seat(false, true))).chain(other.iter().map(seat(false, false))).collect()
     }
 
-    /// The same, with some that have been silent for so many seconds.
+    /// Marks the members in `ids` as unreachable for `secs` seconds.
     fn silent(mut seats: Vec<MemberView>, ids: &[u64], secs: u64) -> Vec<MemberView> {
         for seat in seats.iter_mut().filter(|seat| ids.contains(&seat.id)) {
             (seat.ready, seat.silent) = (false, Duration::from_secs(secs));

@@ -1,19 +1,19 @@
-//! Reports why a server's start is waiting.
+//! Reports why a server's startup is waiting.
 
 use std::{fmt, sync::Arc};
 
-/// Called with a sentence for people whenever the reason changes why a start is waiting. The sentence names the
-/// addresses, the cause and the remedy. The hook must return at once.
+/// A hook that is called whenever the reason for a delayed startup changes. The human-readable reason names the
+/// addresses, the cause and the remedy. The hook must not block.
 #[derive(Clone)]
 pub struct WaitHook(Arc<dyn Fn(&str) + Send + Sync>);
 
 impl WaitHook {
-    /// Calls `hook` with each new reason.
+    /// Creates a hook that calls `hook` with each new reason.
     pub fn new(hook: impl Fn(&str) + Send + Sync + 'static) -> WaitHook {
         WaitHook(Arc::new(hook))
     }
 
-    /// Reports `reason` unless it equals `last`, which is then updated.
+    /// Reports `reason` if it differs from `last`, and then stores it in `last`.
     pub fn report(&self, reason: &str, last: &mut String) {
         if last != reason {
             (self.0)(reason);
@@ -23,7 +23,7 @@ impl WaitHook {
 }
 
 impl Default for WaitHook {
-    /// Does nothing: the reason is also logged.
+    /// Returns a hook that does nothing. The reason is logged in any case.
     fn default() -> WaitHook {
         WaitHook::new(|_| {})
     }

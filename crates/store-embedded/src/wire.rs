@@ -1,4 +1,4 @@
-//! The messages between a store's client and a server, and between servers.
+//! The messages exchanged between store clients and servers, and between servers.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::{
     status::EngineStatus,
 };
 
-/// Consensus, on its own connections.
+/// A Raft request. Raft traffic uses its own connections.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum RaftAsk {
     Append(openraft::raft::AppendEntriesRequest<Types>),
@@ -28,7 +28,7 @@ pub(crate) enum RaftAnswer {
     Failed(String),
 }
 
-/// A snapshot comes: this, then its bytes in frames, then the answer.
+/// Announces a snapshot. The snapshot's bytes follow in frames, and then the receiver responds.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct SnapshotAsk {
     pub(crate) vote: Vote,
@@ -38,10 +38,10 @@ pub(crate) struct SnapshotAsk {
 
 pub(crate) type SnapshotAnswer = Result<openraft::raft::SnapshotResponse<Types>, String>;
 
-/// A request to the store.
+/// A store request with its forwarding flag.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Ask {
-    /// It comes from a server that is not the leader, so it is not sent on once more.
+    /// Whether another server forwarded the request, in which case it must not be forwarded again.
     pub(crate) relayed: bool,
     pub(crate) request: Request,
 }
@@ -53,7 +53,7 @@ pub(crate) enum Request {
     Grant(Duration),
     KeepAlive(LeaseId),
     Revoke(LeaseId),
-    /// How far a reader must have applied to see every commit acknowledged before this question.
+    /// Requests the log ID that a reader must have applied to see every commit acknowledged before this request.
     ReadIndex,
     Join {
         name: String,
@@ -72,9 +72,9 @@ pub(crate) enum Request {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Response {
-    /// A piece of a long snapshot; more follows.
+    /// One piece of a large read result. More pieces follow.
     Piece(Vec<Entry>),
-    /// The end of a snapshot.
+    /// A read result, or its last piece.
     Snapshot {
         at: Revision,
         entries: Vec<Entry>,
@@ -89,34 +89,34 @@ pub(crate) enum Response {
     },
     Done,
     Status(Box<EngineStatus>),
-    /// Not done, for sure: this is not the leader (which is there, if it is known).
+    /// The request was not executed, because this server is not the leader. `leader` is the leader's address, if known.
     NotLeader {
         leader: Option<String>,
     },
-    /// Not done, for sure; it may work later.
+    /// The request was not executed, but a retry may succeed.
     Unavailable(String),
-    /// Not done, and asking again will not help.
+    /// The request was not executed, and a retry will not help.
     Refused(String),
-    /// Perhaps done.
+    /// The request may or may not have been executed.
     Unknown(String),
 }
 
-/// Opens a watch on a connection of its own.
+/// The request that opens a watch. Each watch has its own connection.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct WatchAsk {
     pub(crate) prefixes: Vec<Key>,
     pub(crate) from: Option<Revision>,
 }
 
-/// The first answer to [`WatchAsk`]; frames of changes follow. An empty frame is a sign of life.
+/// The response to a [`WatchAsk`]. Frames of changes follow it, and an empty frame is a heartbeat.
 pub(crate) type WatchAnswer = Result<(), String>;
 
-/// So many entries of a long answer go in one message, if they are small.
+/// Maximum number of entries in one piece of a large read result.
 const PIECE_ENTRIES: usize = 4096;
 const PIECE_BYTES: usize = 1024 * 1024;
 
 impl Request {
-    /// Whether doing it twice is the same as doing it once.
+    /// Whether the request is idempotent, and so safe to retry.
     pub(crate) fn is_repeatable(&self) -> bool {
         match self {
             Request::Read(_) | Request::KeepAlive(_) | Request::ReadIndex | Request::Status => true,
@@ -131,7 +131,7 @@ impl Request {
 }
 
 impl Response {
-    /// As the answer to a commit or a revoke.
+    /// Interprets this as the response to a commit or a revoke.
     pub(crate) fn committed(self) -> Committed {
         match self {
             Response::Committed(committed) => committed,
@@ -142,7 +142,7 @@ impl Response {
         }
     }
 
-    /// As the answer to a grant.
+    /// Interprets this as the response to a lease grant.
     pub(crate) fn granted(self) -> Result<LeaseId, Unavailable> {
         match self {
             Response::Granted(lease) => Ok(lease),
@@ -150,7 +150,7 @@ impl Response {
         }
     }
 
-    /// As the answer to a renewal.
+    /// Interprets this as the response to a lease renewal.
     pub(crate) fn renewed(self) -> Result<Renewal, Unavailable> {
         match self {
             Response::Renewed(renewal) => Ok(renewal),
@@ -158,21 +158,21 @@ impl Response {
         }
     }
 
-    /// For a reader that expected another one.
+    /// Returns the error message for a caller that expected a different kind of response.
     pub(crate) fn unexpected(&self) -> String {
         let name = match self {
             Response::Piece(_) | Response::Snapshot { .. } => "a snapshot",
-            Response::Committed(_) => "a commit's",
-            Response::Granted(_) => "a lease",
-            Response::Renewed(_) => "a renewal's",
+            Response::Committed(_) => "a commit result",
+            Response::Granted(_) => "a lease grant",
+            Response::Renewed(_) => "a lease renewal",
             Response::ReadIndex(_) => "a read index",
-            Response::Joined { .. } => "an invitation",
+            Response::Joined { .. } => "a join confirmation",
             Response::Done => "done",
             Response::Status(_) => "a status",
-            Response::NotLeader { .. } => return "no leader is known".to_owned(),
+            Response::NotLeader { .. } => return "the store has no known leader".to_owned(),
             Response::Unavailable(why) | Response::Refused(why) | Response::Unknown(why) => return why.clone(),
         };
-        format!("the answer was {name}, to another question")
+        format!("the response ({name}) does not match the request")
     }
 }
 

@@ -1,8 +1,8 @@
-//! The log file: a redb database with two tables, every value sealed.
+//! The log file: a redb database with two tables, in which every value has a checksum.
 //!
-//! redb commits whole transactions or nothing, so a write torn by a crash (never acknowledged) is
-//! gone after it, without a trace to repair. What a crash cannot explain is damage: a record whose
-//! checksum is wrong, a hole, a missing vote. Then the file is refused.
+//! redb commits are atomic, so a write that is torn by a crash (and was therefore never acknowledged) is rolled back
+//! and needs no repair. Anything that a crash cannot explain is corruption: a wrong checksum, a gap in the log, or a
+//! missing vote. A corrupt file is rejected.
 
 use std::{
     fmt,
@@ -23,7 +23,7 @@ use crate::{
     raft::{Entry, LogId, Vote},
 };
 
-/// How many bytes of magic number a file of redb begins with.
+/// Length of the magic number at the start of a redb file, in bytes.
 const MAGIC: usize = 9;
 /// The log's file name in the data directory.
 pub(crate) const FILE: &str = "raft.redb";
@@ -31,18 +31,18 @@ pub(crate) const FILE: &str = "raft.redb";
 const LOG: TableDefinition<'static, u64, &'static [u8]> = TableDefinition::new("log");
 const META: TableDefinition<'static, &'static str, &'static [u8]> = TableDefinition::new("meta");
 
-/// Whose log this is.
+/// Key of the [`Stamp`] in the meta table.
 const STAMP: &str = "stamp";
 pub(crate) const VOTE: &str = "vote";
 pub(crate) const PURGED: &str = "purged";
 pub(crate) const COMMITTED: &str = "committed";
 
-/// How long the next batch of writes takes.
+/// Returns the simulated duration of the next batch of writes.
 pub(super) type Delay = Arc<dyn Fn() -> Duration + Send + Sync>;
 type OpenBackend = dyn Fn(&Path) -> std::io::Result<Box<dyn StorageBackend>> + Send + Sync;
 
-/// How the log reaches its bytes. The default opens the file it is told; a test or a simulator
-/// hands in a backend that loses what was not synced, tears writes, or fails.
+/// The storage backend of the log. The default opens the file at the given path. Tests and simulators supply backends
+/// that lose unsynced data, tear writes, or fail.
 #[derive(Clone)]
 pub struct LogBackend {
     open: Arc<OpenBackend>,
@@ -51,21 +51,20 @@ pub struct LogBackend {
 }
 
 impl LogBackend {
-    /// `open` is called once per start with the path of the log file.
+    /// Creates a backend from a function. `open` is called once per start, with the path of the log file.
     pub fn new(open: impl Fn(&Path) -> std::io::Result<Box<dyn StorageBackend>> + Send + Sync + 'static) -> LogBackend {
         LogBackend { open: Arc::new(open), delay: None, is_file: false }
     }
 
-    /// The same, and every batch of writes takes a while. Only heeded in
-    /// [`WriterMode::Task`](super::WriterMode::Task); a real disk takes its own time. Hidden: that
-    /// mode is for simulators only.
+    /// Adds a simulated delay to every batch of writes. It applies only in
+    /// [`WriterMode::Task`](super::WriterMode::Task), and is hidden because that mode is for simulators only.
     #[doc(hidden)]
     #[must_use]
     pub fn with_delay(self, delay: impl Fn() -> Duration + Send + Sync + 'static) -> LogBackend {
         LogBackend { delay: Some(Arc::new(delay)), ..self }
     }
 
-    /// Whether the path it is told is where the bytes are.
+    /// Whether the backend stores the log in a real file at the given path.
     pub(crate) fn is_file(&self) -> bool {
         self.is_file
     }
@@ -88,7 +87,7 @@ impl fmt::Debug for LogBackend {
     }
 }
 
-/// Whose log it is; written once, before anything else.
+/// Identifies the cluster, member and data directory that a log belongs to. Written once, before any other record.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Stamp {
     pub(crate) cluster: u128,
@@ -96,18 +95,18 @@ pub(crate) struct Stamp {
     pub(crate) home: u128,
 }
 
-/// What a start finds.
+/// The contents of the log file, as read at startup.
 #[derive(Debug, Default)]
 pub(crate) struct Loaded {
     pub(crate) stamp: Option<Stamp>,
     pub(crate) vote: Option<Vote>,
     pub(crate) purged: Option<LogId>,
     pub(crate) committed: Option<LogId>,
-    /// With the size of each record.
+    /// The log entries, each with its encoded size in bytes.
     pub(crate) entries: Vec<(Entry, usize)>,
 }
 
-/// The open file.
+/// The open log file.
 pub(crate) struct Disk {
     path: PathBuf,
     database: Database,
@@ -120,7 +119,7 @@ impl fmt::Debug for Disk {
     }
 }
 
-/// What one transaction does, in order.
+/// One operation in a write transaction. Operations are applied in order.
 #[derive(Debug)]
 pub(crate) enum LogOp<'a> {
     Put(u64, &'a [u8]),
@@ -129,44 +128,44 @@ pub(crate) enum LogOp<'a> {
     Remove(RangeInclusive<u64>),
 }
 
-/// Wraps an entry for its index.
+/// Encodes an entry as a checksummed record for its log index.
 pub(crate) fn seal_entry(entry: &Entry) -> Vec<u8> {
     checksum::seal(&entry.log_id.index.to_le_bytes(), entry)
 }
 
-/// Wraps a value for its key in the meta table.
+/// Encodes a value as a checksummed record for its key in the meta table.
 pub(crate) fn seal_meta<T: Serialize>(key: &'static str, value: &T) -> Vec<u8> {
     checksum::seal(key.as_bytes(), value)
 }
 
 impl Disk {
-    /// Opens the log and reads all of it, checking every record. `is_ours` is false while the
-    /// directory has no identity, so that nothing can have been promised in it yet.
+    /// Opens the log, reads all of it and verifies every record. `has_identity` is `false` while the directory has no
+    /// identity file, in which case the log cannot contain anything that was acknowledged.
     pub(crate) fn open(path: &Path, backend: &LogBackend, is_ours: bool) -> Result<(Disk, Loaded), EngineError> {
         let delay = backend.delay.clone();
         let refused = |e| EngineError::io(path.display(), e);
         let backend = Boxed((backend.open)(path).map_err(refused)?);
         if !is_ours && backend.is_unfinished().map_err(refused)? {
-            tracing::info!("{}: its creation was cut short by a crash, it is begun again", path.display());
+            tracing::info!("creation of {} was interrupted by a crash; creating it again", path.display());
             backend.set_len(0).map_err(refused)?;
         }
-        // redb asserts some of its invariants; on a damaged file an assertion is an answer too.
+        // redb may panic on a corrupt file, because it asserts some invariants. Treat a panic as corruption.
         let opened = catch_unwind(AssertUnwindSafe(|| {
             let refuse = |e: DatabaseError| refusal(path, e.into());
             let mut database = Database::builder().create_with_backend(backend).map_err(refuse)?;
-            // A page that was damaged while the file lay closed would otherwise only be noticed
-            // when it is read, and a page of the index perhaps never.
+            // Check all pages now. Otherwise a page that was corrupted while the file was closed would be noticed only
+            // when it is read, and an index page perhaps never.
             match database.check_integrity() {
                 Ok(true) => Ok(database),
-                Ok(false) => Err(EngineError::damaged(path, "some of its pages are damaged")),
+                Ok(false) => Err(EngineError::damaged(path, "some pages of the database are corrupt")),
                 Err(e) => Err(refuse(e)),
             }
         }));
-        let damaged = |_| Err(EngineError::damaged(path, "the database is damaged beyond opening"));
+        let damaged = |_| Err(EngineError::damaged(path, "the database is corrupt and cannot be opened"));
         let database = opened.unwrap_or_else(damaged)?;
         let disk = Disk { path: path.to_owned(), database, delay };
         let loaded = catch_unwind(AssertUnwindSafe(|| disk.load()))
-            .unwrap_or_else(|_| Err("a page of the database is damaged".to_owned()))
+            .unwrap_or_else(|_| Err("a page of the database is corrupt".to_owned()))
             .map_err(|what| EngineError::damaged(path, what))?;
         Ok((disk, loaded))
     }
@@ -179,14 +178,14 @@ impl Disk {
         self.delay.clone()
     }
 
-    /// Says whose log this is, durably. The file's name is the directory's business.
+    /// Durably writes the stamp. The caller is responsible for syncing the file's directory entry.
     pub(crate) fn stamp(&self, stamp: &Stamp) -> Result<(), EngineError> {
         let record = seal_meta(STAMP, stamp);
         self.try_write([LogOp::Meta(STAMP, &record)]).map_err(|e| refusal(&self.path, e))
     }
 
-    /// Makes it the log of somebody else, durably and at once: an empty one, or one of which nothing is left but the
-    /// vote and where it ended.
+    /// Atomically and durably clears the log and gives it a new stamp. If `after` is given, the log keeps that vote and
+    /// continues after that log ID.
     pub(crate) fn begin_anew(&self, stamp: &Stamp, after: Option<(&Vote, &LogId)>) -> Result<(), EngineError> {
         let mut records = vec![(STAMP, seal_meta(STAMP, stamp))];
         if let Some((vote, last)) = after {
@@ -198,7 +197,7 @@ impl Disk {
         self.try_write(changes).map_err(|e| refusal(&self.path, e))
     }
 
-    /// One durable transaction. After an error nothing may be acknowledged any more.
+    /// Writes the changes in one durable transaction. After an error, nothing more may be acknowledged.
     pub(crate) fn write<'a>(&self, changes: impl IntoIterator<Item = LogOp<'a>>) -> Result<(), String> {
         self.try_write(changes).map_err(|e| e.to_string())
     }
@@ -206,7 +205,7 @@ impl Disk {
     fn try_write<'a>(&self, changes: impl IntoIterator<Item = LogOp<'a>>) -> Result<(), redb::Error> {
         let mut txn = self.database.begin_write()?;
         txn.set_durability(Durability::Immediate)?;
-        // Recovery then never has to guess which of two commits was the last one.
+        // With a two-phase commit, crash recovery never has to guess which of two commits was the last.
         txn.set_two_phase_commit(true);
         {
             let mut log = txn.open_table(LOG)?;
@@ -246,23 +245,23 @@ impl Disk {
             let (index, bytes) = item.map_err(|e| e.to_string())?;
             let (index, bytes) = (index.value(), bytes.value());
             if index != expected {
-                return Err(format!("entry {expected} is missing, the next one found is {index}"));
+                return Err(format!("log entry {expected} is missing; the next entry is {index}"));
             }
             let entry = checksum::unseal::<Entry>(&index.to_le_bytes(), bytes)
-                .map_err(|e| format!("entry {index} is unreadable: {e}"))?;
+                .map_err(|e| format!("log entry {index} is unreadable: {e}"))?;
             loaded.entries.push((entry, bytes.len()));
             expected += 1;
         }
-        // The first entry of a new cluster is written before anybody votes.
+        // One entry without a vote is valid, because a new cluster writes its first entry before any election.
         if loaded.vote.is_none() && expected > 1 {
-            return Err("it has entries but no vote".to_owned());
+            return Err("the log has entries but no vote".to_owned());
         }
         Ok(loaded)
     }
 }
 
-/// A disk that is full, or refuses to work, is not damaged: what is on it must not be wiped for
-/// that. A file that is too short or does not make sense is.
+/// Classifies a redb error. A full or failing disk is an I/O error, so that the operator is not advised to wipe the
+/// data. A truncated or invalid file is corruption.
 fn refusal(path: &Path, e: redb::Error) -> EngineError {
     use std::io::ErrorKind::{InvalidData, InvalidInput, UnexpectedEof};
     match e {
@@ -281,13 +280,13 @@ fn read_meta<T: serde::de::DeserializeOwned>(
     checksum::unseal(key.as_bytes(), record.value()).map(Some).map_err(|e| format!("the {key} is unreadable: {e}"))
 }
 
-/// redb takes its backend by value.
+/// Wraps a boxed backend, because redb takes its backend by value.
 #[derive(Debug)]
 struct Boxed(Box<dyn StorageBackend>);
 
 impl Boxed {
-    /// Whether redb's creation of it was cut short: the magic number is written last, once all else
-    /// is durable. No damage of one place makes all of it zero.
+    /// Whether redb was interrupted while creating the file. redb writes the magic number last, after everything else
+    /// is durable. Corruption of a single byte cannot turn the whole magic number into zeros.
     fn is_unfinished(&self) -> Result<bool, std::io::Error> {
         let mut magic = [0; MAGIC];
         match self.0.len()? {

@@ -1,7 +1,7 @@
-//! The log: what this member has promised, on disk before it says so.
+//! The Raft log and vote. Both are written to disk before this member acknowledges them.
 //!
-//! [`disk`] is the file, [`writer`] the one thread that writes it, and here is what openraft sees:
-//! every entry that is not yet purged is also in memory, so a read never touches the disk.
+//! [`disk`] implements the file, and [`writer`] the single thread that writes it. This module implements openraft's
+//! storage traits. Every entry that has not been purged is also kept in memory, so reads never touch the disk.
 
 pub(crate) mod disk;
 mod writer;
@@ -28,23 +28,23 @@ use crate::{
     raft::{Entry, LogId, Types, Vote},
 };
 
-/// Replication sends at most so many bytes of entries at once (a larger single entry goes alone).
+/// Maximum bytes of entries in one replication request. A single larger entry is sent on its own.
 const SEND_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// The log and the vote. Cheap to clone; all clones are one log.
+/// The log and the vote. Cloning is cheap, and all clones share the same log.
 #[derive(Clone, Debug)]
 pub(crate) struct Log {
     memory: Arc<Mutex<Memory>>,
     writer: Writer,
 }
 
-/// What is on disk or on its way there.
+/// The in-memory copy of everything that is on disk or queued for writing.
 #[derive(Debug, Default)]
 struct Memory {
     /// Consecutive entries with their encoded sizes; the first follows `purged`.
     entries: VecDeque<(Entry, usize)>,
     bytes: usize,
-    /// Bytes ever appended; compaction goes by it.
+    /// Total bytes ever appended. Used to decide when to compact the log.
     appended: u64,
     purged: Option<LogId>,
     vote: Option<Vote>,
@@ -52,8 +52,8 @@ struct Memory {
 }
 
 impl Log {
-    /// Takes over an opened disk. From now on only the writer touches it, and the directory stays
-    /// locked until the writer has ended.
+    /// Starts the writer on an opened log file. From then on only the writer accesses the file, and the directory stays
+    /// locked until the writer exits.
     pub(crate) fn start(disk: Disk, loaded: Loaded, dir: DataDir, mode: WriterMode, fatal: FatalHook) -> Log {
         let bytes = loaded.entries.iter().map(|(_, size)| size).sum();
         let memory = Memory {
@@ -67,17 +67,17 @@ impl Log {
         Log { memory: Arc::new(Mutex::new(memory)), writer: Writer::start(disk, dir, mode, fatal) }
     }
 
-    /// Bytes of entries ever appended, and bytes kept in memory (and on disk) now.
+    /// Returns the total bytes of entries ever appended, and the bytes currently kept in memory and on disk.
     pub(crate) fn volume(&self) -> (u64, usize) {
         let memory = self.memory();
         (memory.appended, memory.bytes)
     }
 
-    /// Ends the writer after everything queued is durable.
+    /// Stops the writer once everything in its queue is durable.
     pub(crate) async fn stop(&self) {
         let (done, stopped) = oneshot::channel();
         if self.writer.submit(Write::Stop { done }).await.is_ok() {
-            // An error here means that the writer is gone already.
+            // An error here means that the writer has already exited.
             let _gone = stopped.await;
         }
     }
@@ -183,8 +183,8 @@ impl RaftLogStorage<Types> for Log {
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         self.memory().committed = committed;
-        // Only a hint that makes a restart quicker: it goes with the next write that must be
-        // durable anyway, so a store at rest does not write.
+        // The commit index is only a hint that speeds up a restart. It is saved with the next durable write, so that an
+        // idle store writes nothing.
         self.writer.submit(Write::Committed { record: disk::seal_meta(disk::COMMITTED, &committed) }).await
     }
 
@@ -203,7 +203,7 @@ impl RaftLogStorage<Types> for Log {
         {
             let mut memory = self.memory();
             for (entry, (_, record)) in entries.into_iter().zip(&records) {
-                debug_assert_eq!(entry.log_id.index, memory.next(), "a log has no holes");
+                debug_assert_eq!(entry.log_id.index, memory.next(), "log entries are appended without gaps");
                 memory.push(entry, record.len());
             }
         }
@@ -213,7 +213,7 @@ impl RaftLogStorage<Types> for Log {
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
         let from = last.map_or(0, |id| id.index + 1);
         self.memory().drop_from(from);
-        // The queue is in order, so nothing written later can become durable before this.
+        // There is no need to wait: the queue is ordered, so no later write can become durable before this one.
         self.writer.submit(Write::Truncate { from }).await
     }
 

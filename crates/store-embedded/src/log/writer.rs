@@ -1,4 +1,4 @@
-//! The one place that writes the log. Whatever has queued up meanwhile becomes one transaction.
+//! The only writer of the log. It batches all queued writes into one transaction.
 
 use std::{io, mem, thread};
 
@@ -12,21 +12,21 @@ const QUEUE: usize = 4096;
 const BATCH_OPS: usize = 1024;
 const BATCH_BYTES: usize = 8 * 1024 * 1024;
 
-/// Who runs the disk's work.
+/// Selects where disk I/O runs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum WriterMode {
-    /// Threads: the log's writes have one of their own, one transaction per drained batch.
+    /// Disk I/O runs on threads. The log has a dedicated thread, which writes one transaction per batch.
     #[default]
     Thread,
-    /// A task of the runtime for the log's writes, which takes as long for each batch as the backend
-    /// says ([`LogBackend::with_delay`](super::disk::LogBackend::with_delay)); the caller for the
-    /// rest. It is for simulators only, where threads would break determinism and yet a write takes
-    /// time: a server would stand still while its disk works.
+    /// For simulators only, where threads would break determinism but writes must still take time. The log is written
+    /// by an async task, which sleeps before each batch for the time set by
+    /// [`LogBackend::with_delay`](super::disk::LogBackend::with_delay). Other I/O runs inline in the caller. A real
+    /// server in this mode would block during disk I/O.
     Task,
 }
 
 impl WriterMode {
-    /// Runs file work, off the async threads if there are any.
+    /// Runs blocking file I/O: on the blocking thread pool in `Thread` mode, and inline in `Task` mode.
     pub(crate) async fn run<T: Send + 'static>(
         self,
         work: impl FnOnce() -> io::Result<T> + Send + 'static,
@@ -38,7 +38,7 @@ impl WriterMode {
     }
 }
 
-/// One thing to write. The order of submission is the order on disk.
+/// A queued write. Writes reach the disk in the order in which they were submitted.
 pub(super) enum Write {
     Append { records: Vec<(u64, Vec<u8>)>, done: IOFlushed<Types> },
     Vote { record: Vec<u8>, done: oneshot::Sender<io::Result<()>> },
@@ -48,13 +48,13 @@ pub(super) enum Write {
     Stop { done: oneshot::Sender<()> },
 }
 
-/// The queue of what is to be written.
+/// A handle to the writer's queue.
 #[derive(Clone, Debug)]
 pub(super) struct Writer(mpsc::Sender<Write>);
 
-/// The answer when the writer has ended, whether by a failed disk or by a stop.
+/// Returns the error for a writer that has exited, after a disk failure or a shutdown.
 pub(super) fn gone() -> io::Error {
-    io::Error::other("the log's writer has ended")
+    io::Error::other("the Raft log writer has exited")
 }
 
 impl Writer {
@@ -71,7 +71,7 @@ impl Writer {
                         }
                         pen.write(Vec::new());
                     })
-                    .expect("the system can start one more thread"),
+                    .expect("the Raft log writer thread can be spawned"),
             ),
             WriterMode::Task => {
                 let delay = pen.disk.as_ref().and_then(Disk::delay);
@@ -89,7 +89,7 @@ impl Writer {
         Writer(submit)
     }
 
-    /// Queues a write; waits when the queue is full.
+    /// Queues a write, waiting if the queue is full.
     pub(super) async fn submit(&self, write: Write) -> io::Result<()> {
         self.0.send(write).await.map_err(|_| gone())
     }
@@ -106,12 +106,12 @@ fn drain(first: Write, queue: &mut mpsc::Receiver<Write>) -> Vec<Write> {
     batch
 }
 
-/// Holds the disk until it fails or is told to stop.
+/// The writer's state. It owns the log file until a write fails or it receives `Stop`.
 #[derive(Debug)]
 struct WriterTask {
     disk: Option<Disk>,
     dir: Option<DataDir>,
-    /// The newest commit mark that is not on disk.
+    /// The encoded latest commit index, if it has not been written yet.
     committed: Option<Vec<u8>>,
     fatal: FatalHook,
 }
@@ -127,7 +127,7 @@ impl WriterTask {
         let must = stops || batch.iter().any(|write| !matches!(write, Write::Committed { .. }));
         let result = if must { self.commit(&batch) } else { Ok(()) };
         if stops {
-            // Closing the file comes before the answer: the caller that stopped us may open it again.
+            // Close the file before responding, because the caller may reopen it immediately.
             self.disk = None;
             self.dir = None;
         }
@@ -135,7 +135,7 @@ impl WriterTask {
     }
 
     fn commit(&mut self, batch: &[Write]) -> Result<(), String> {
-        let Some(disk) = &self.disk else { return Err("it was closed".to_owned()) };
+        let Some(disk) = &self.disk else { return Err("the Raft log is closed".to_owned()) };
         let committed = mem::take(&mut self.committed);
         let mark = committed.iter().map(|record| LogOp::Meta(COMMITTED, record));
         let result = disk.write(batch.iter().flat_map(Write::changes).chain(mark));
@@ -167,7 +167,7 @@ impl Write {
         }
     }
 
-    /// Tells the waiters. A waiter that is gone needs no answer.
+    /// Sends the result to the waiting caller. Send errors are ignored, because the caller may have given up.
     fn finish(self, result: &Result<(), String>) {
         let result = result.clone().map_err(io::Error::other);
         match self {

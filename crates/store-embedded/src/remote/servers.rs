@@ -1,4 +1,4 @@
-//! Which servers a client knows, and whom it asks first.
+//! The servers that a client knows, and the order in which it tries them.
 
 use std::{collections::BTreeSet, mem, time::Duration};
 
@@ -7,19 +7,19 @@ use tokio::time::Instant;
 
 use crate::{status::MemberStatus, wire::WatchAsk};
 
-/// So many kinds of watches are remembered with the server each was last at.
+/// Maximum number of watched prefix sets for which the client remembers the last server used.
 const WATCHES_MAX: usize = 64;
 
-/// Which servers there are.
+/// A client's list of servers.
 pub(super) struct Servers {
-    /// The first one is asked first.
+    /// Server addresses, in the order in which they are tried.
     order: Vec<String>,
     /// The addresses that the client was given.
     seeds: Vec<String>,
     members: Vec<MemberStatus>,
-    /// What was watched, and where it was opened last; the newest at the end.
+    /// The prefixes of recent watches, each with the server on which it was last opened. The newest is last.
     watched: Vec<(Vec<Key>, String)>,
-    /// When any of them answered anything, or else when the client began.
+    /// The time of the last response from any server, or of the client's creation if there has been none.
     heard: Instant,
 }
 
@@ -29,7 +29,8 @@ impl Servers {
         Servers { order, seeds, members: Vec::new(), watched: Vec::new(), heard: Instant::now() }
     }
 
-    /// Replaces the seeds. Unknown ones are asked first: who is given them has most likely lost all others.
+    /// Replaces the seeds. New addresses are tried first, because a client that receives new seeds has probably lost
+    /// contact with all the servers that it knew.
     pub(super) fn seek(&mut self, seeds: Vec<String>) {
         self.seeds = seeds;
         self.order.retain(|addr| self.seeds.contains(addr) || self.members.iter().any(|member| member.addr == *addr));
@@ -38,7 +39,7 @@ impl Servers {
         self.order.extend(known);
     }
 
-    /// A server has answered.
+    /// Records that a server has responded.
     pub(super) fn hear(&mut self) {
         self.heard = Instant::now();
     }
@@ -55,14 +56,14 @@ impl Servers {
         &self.members
     }
 
-    /// Takes in what a server says of the cluster.
+    /// Updates the list from the members that a server reported.
     pub(super) fn learn(&mut self, members: &[MemberStatus]) {
         self.members = members.to_vec();
         let members: BTreeSet<&str> = members.iter().map(|member| member.addr.as_str()).collect();
         if members.is_empty() {
             return;
         }
-        // The seeds stay as a last resort: the members may all have moved.
+        // Keep the seeds as a last resort, because all members may change their addresses.
         let known = |addr: &str| members.contains(addr) || self.seeds.iter().any(|seed| seed == addr);
         self.order.retain(|addr| known(addr));
         for addr in members {
@@ -72,16 +73,16 @@ impl Servers {
         }
     }
 
-    /// The next question goes to another server first.
+    /// Moves `addr` to the back if it is first, so that the next request goes to another server.
     pub(super) fn demote(&mut self, addr: &str) {
         if self.order.first().is_some_and(|first| first == addr) {
             self.order.rotate_left(1);
         }
     }
 
-    /// Where to open a watch. A reader that goes on from a revision has given up the watch it had:
-    /// that server may be stalled (it answers and passes requests on, but hears nothing new), so it
-    /// comes last.
+    /// Returns the order in which to try servers for a watch. A reader that resumes from a revision has abandoned its
+    /// previous watch. That watch's server is tried last, because it may be stalled: it may respond and forward
+    /// requests but receive no new entries.
     pub(super) fn order_to_watch(&self, ask: &WatchAsk) -> Vec<String> {
         let mut order = self.order.clone();
         let last = self.watched.iter().find(|(prefixes, _)| *prefixes == ask.prefixes).map(|(_, addr)| addr);
@@ -101,7 +102,7 @@ impl Servers {
     }
 }
 
-/// So that a thousand clients with the same list do not all ask its first server.
+/// Rotates the list by a random amount, so that many clients with the same list do not all use its first server.
 fn shuffled(mut addrs: Vec<String>) -> Vec<String> {
     let mut seed = [0; 1];
     let start = getrandom::fill(&mut seed).map_or(0, |()| usize::from(seed[0]));
@@ -130,7 +131,7 @@ mod tests {
         WatchAsk { prefixes: vec![prefix.into()], from: from.map(Revision) }
     }
 
-    /// Where it is opened when every server takes it.
+    /// Opens a watch as if every server accepted it, and returns the chosen address.
     fn open(servers: &mut Servers, ask: &WatchAsk) -> String {
         let addr = servers.order_to_watch(ask).into_iter().next().expect("a server");
         servers.note_watch(ask.prefixes.clone(), addr.clone());
@@ -141,12 +142,12 @@ mod tests {
     fn a_watch_that_was_given_up_is_opened_again_at_every_other_server_first() {
         let mut servers = servers(&["a", "b", "c"]);
         assert_eq!(open(&mut servers, &ask("x", None)), "a");
-        // Another watch in between does not send this one back.
+        // Opening another watch in between does not reset this watch's rotation.
         assert_eq!(open(&mut servers, &ask("y", None)), "a");
         assert_eq!(open(&mut servers, &ask("x", Some(1))), "b");
         assert_eq!(open(&mut servers, &ask("y", Some(1))), "b");
         assert_eq!(open(&mut servers, &ask("x", Some(1))), "c");
-        // Nor does a change of the order for all requests.
+        // Changing the order for ordinary requests does not reset the rotation either.
         servers.order.rotate_left(2);
         assert_eq!(open(&mut servers, &ask("x", Some(1))), "a");
     }

@@ -1,5 +1,5 @@
-//! The embedded engine keeps the contract: alone, and as a cluster of three; directly and through
-//! a client. So does any store through a gate.
+//! Runs the store contract suite against the embedded engine: with one server and with three, directly and through a
+//! client. Also runs it against a memory store behind a gate.
 
 use std::{sync::Arc, time::Duration};
 
@@ -9,7 +9,7 @@ use tenure_store_embedded::{OpenGate, RaftTiming, Remote};
 
 use crate::support::{Cluster, Network, gated::Gated};
 
-/// A cluster, seen through two handles.
+/// A test bench with two store handles to one cluster.
 struct ClusterBench {
     cluster: Cluster,
     store: Arc<dyn Store>,
@@ -22,7 +22,7 @@ impl ClusterBench {
         ClusterBench { cluster, store, other, start: tokio::time::Instant::now() }
     }
 
-    /// One server; a client of it, and itself.
+    /// One server. The first handle is a remote client, and the second is the server's own.
     async fn single() -> ClusterBench {
         let cluster = Cluster::of(1).await;
         let addrs = vec![cluster.servers[0].addr().to_owned()];
@@ -31,7 +31,7 @@ impl ClusterBench {
         ClusterBench::new(cluster, Arc::new(remote), own)
     }
 
-    /// Three servers; a follower, which sends all on, and the leader.
+    /// Three servers. The first handle is a follower, which forwards requests, and the second is the leader.
     async fn three() -> ClusterBench {
         let cluster = Cluster::of(3).await;
         let leader = cluster.leader().await;
@@ -39,7 +39,7 @@ impl ClusterBench {
         ClusterBench::new(cluster, store, other)
     }
 
-    /// Three servers; a client of all, and a follower.
+    /// Three servers. The first handle is a remote client of all three, and the second is a follower.
     async fn remote() -> ClusterBench {
         let cluster = Cluster::of(3).await;
         let addrs = cluster.servers.iter().map(|server| server.addr().to_owned()).collect();
@@ -73,7 +73,7 @@ impl Bench for ClusterBench {
     fn compact(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             for server in &self.cluster.servers {
-                // A read brings the server up to date: what it has yet to hear it would not forget.
+                // Read first to bring the server up to date, or entries applied later would remain in its history.
                 server.store().read(vec![]).await.expect("a read");
                 server.forget_history();
             }
@@ -85,7 +85,7 @@ impl Bench for ClusterBench {
     }
 }
 
-/// A memory store, through a client of the only server that has it.
+/// A memory store behind a single gate, accessed through a remote client.
 struct GateBench {
     gated: Gated,
     _gate: OpenGate,
@@ -115,7 +115,7 @@ impl Bench for GateBench {
         Duration::from_millis(200)
     }
 
-    /// The memory's clock stands still while requests are on their way.
+    /// Sleeps and then advances the memory store's clock, which otherwise stands still while requests are in flight.
     fn pass(&self, time: Duration) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             tokio::time::sleep(time).await;

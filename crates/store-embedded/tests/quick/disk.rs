@@ -1,4 +1,4 @@
-//! What the disk may do to us, and what we must not do then.
+//! Tests of how a server handles crashes, disk failures and corruption.
 
 use std::{
     fs,
@@ -17,7 +17,7 @@ fn alone(dir: &Path) -> EngineConfig {
     EngineConfig::new(dir.join("data"), "alone", "127.0.0.1:0")
 }
 
-/// As [`alone`], but it notes where it would abort.
+/// Like [`alone`], but records fatal errors instead of aborting.
 fn noting(dir: &Path) -> (EngineConfig, Noted) {
     let noted = Noted::default();
     (EngineConfig { fatal: noted.hook(), ..alone(dir) }, noted)
@@ -35,7 +35,7 @@ async fn refusal(config: &EngineConfig) -> String {
     }
 }
 
-/// A small, fixed generator: a failing seed can be run again.
+/// A small deterministic RNG, so that a failure can be reproduced from its seed.
 struct Dice(u64);
 
 impl Dice {
@@ -47,8 +47,7 @@ impl Dice {
     }
 }
 
-/// A disk with a volatile cache. A crash keeps what was synced and any part of the rest, torn at
-/// sectors.
+/// A simulated disk with a volatile cache. A crash keeps all synced data and a random subset of the unsynced sectors.
 #[derive(Clone, Debug, Default)]
 struct Platter(Arc<Mutex<Bits>>);
 
@@ -57,7 +56,7 @@ struct Bits {
     durable: Vec<u8>,
     current: Vec<u8>,
     unsynced: Vec<Unsynced>,
-    /// After so many more syncs, everything fails.
+    /// Number of syncs that still succeed. After that, every write and sync fails.
     syncs_left: Option<u64>,
     dead: bool,
 }
@@ -84,7 +83,7 @@ impl Platter {
         self.bits().syncs_left = Some(syncs);
     }
 
-    /// The disk as the next start finds it.
+    /// Returns the disk as the next start would find it after a crash.
     fn after_a_crash(&self, dice: &mut Dice) -> Platter {
         let bits = self.bits();
         let mut image = bits.durable.clone();
@@ -168,7 +167,7 @@ impl StorageBackend for Platter {
     }
 }
 
-/// Commits until the first commit that is not done; gives how many were.
+/// Commits until a commit does not succeed. Returns the total number of successful commits, starting at `from`.
 async fn commit_until_failure(store: &Arc<dyn Store>, from: u64) -> u64 {
     let mut count = from;
     loop {
@@ -188,7 +187,7 @@ async fn what_was_acknowledged_survives_a_crash_that_tears_and_loses_unsynced_wr
     let mut acknowledged = 0;
     for round in 0..30 {
         let (config, noted) = noting(dir.path());
-        // Snapshots, too, must fit what is left of the log.
+        // Take frequent snapshots, to check that they stay consistent with the surviving log.
         let config = EngineConfig { log_backend: platter.backend(), snapshot_entries: 40, ..config };
         let server = start(&config).await;
         let store = server.store();
@@ -203,7 +202,7 @@ async fn what_was_acknowledged_survives_a_crash_that_tears_and_loses_unsynced_wr
         server.shutdown().await;
         platter = platter.after_a_crash(&mut dice);
     }
-    assert!(acknowledged > 100, "the rounds got somewhere: {acknowledged}");
+    assert!(acknowledged > 100, "too few commits were acknowledged: {acknowledged}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -217,7 +216,7 @@ async fn after_a_failed_sync_nothing_is_acknowledged_and_the_file_is_named() {
     platter.die_after(0);
     assert!(matches!(store.commit(Txn::new().put("a", *b"2")).await, Committed::Unknown(_)));
     assert!(!matches!(store.commit(Txn::new().put("a", *b"3")).await, Committed::Done(_)));
-    let fatal = noted.first().expect("the hook was pulled");
+    let fatal = noted.first().expect("the fatal hook was triggered");
     assert!(fatal.what.contains("raft.redb"), "{fatal}");
     server.shutdown().await;
 }
@@ -277,8 +276,8 @@ async fn the_disk_stays_bounded_however_much_is_committed() {
         sizes.push(used(&config.data_dir));
     }
     server.shutdown().await;
-    // 24 MB were committed. What must be kept is a window of 2 x 300 entries and two snapshots, and
-    // the file may be several times as large as what is in it.
+    // The test commits 24 MB. The server must keep a window of 2 x 300 entries and two snapshots, and the file may be
+    // several times larger than its contents.
     assert!(sizes.iter().all(|bytes| *bytes < 8 * 1024 * 1024), "the data directory grows: {sizes:?}");
     assert!(snapshots(&config).len() <= 2);
 }
@@ -328,7 +327,7 @@ async fn a_flipped_bit_is_refused_or_harmless_but_never_loses_a_commit() {
             }
         }
     }
-    // Much of the file is what earlier transactions left behind.
+    // Most flips are harmless, because much of the file is unused pages left by earlier transactions.
     assert!(refused >= 5, "only {refused} flips were refused");
     let mut bad = original.clone();
     let copies: Vec<usize> = original.windows(4).enumerate().filter(|(_, w)| w == b"k/37").map(|(at, _)| at).collect();
@@ -362,7 +361,7 @@ async fn damage_is_refused_with_the_file_and_the_remedy() {
         let sound = fs::read(file).expect("the file");
         damage(file);
         let text = refusal(&config).await;
-        assert!(text.contains("empty its data directory and start it again"), "{text}");
+        assert!(text.contains("empty this server's data directory and restart it"), "{text}");
         fs::write(file, sound).expect("put back");
     }
     let aside: Vec<_> = snapshots(&config).into_iter().map(|path| (fs::read(&path).expect("read"), path)).collect();
@@ -399,7 +398,7 @@ async fn a_log_whose_creation_a_crash_cut_short_is_begun_again() {
     let server = start(&config).await;
     put(&server.store(), "a", "1").await;
     server.shutdown().await;
-    // With an identity beside it, the same file is a log that is lost.
+    // Once an identity file exists, the same empty file means that the log was lost.
     fs::write(&log, vec![0; 8192]).expect("written");
     assert!(matches!(Embedded::start(config).await, Err(EngineError::Damaged { .. })));
 }

@@ -1,4 +1,4 @@
-//! Servers whose store is kept elsewhere, and those who talk to them.
+//! Tests of gates (servers with an external store) and their clients.
 
 use std::{
     collections::BTreeSet,
@@ -14,23 +14,23 @@ use crate::support::{self, Network, gated::Gated, get, put, wait_for};
 
 const PATIENCE: Duration = Duration::from_millis(300);
 
-/// A client that gives up soon.
+/// Creates a client with a short retry window.
 fn client(addrs: Vec<String>) -> (Remote, Arc<dyn Store>) {
     let timing = RaftTiming { offer: PATIENCE, ..RaftTiming::default() };
     let remote = Remote::connect_by(Arc::new(TcpTransport), addrs, timing);
     (remote.clone(), Arc::new(remote))
 }
 
-/// Why it cannot be read.
+/// Performs a read that must fail, and returns its error.
 async fn unavailable(store: &Arc<dyn Store>) -> String {
-    store.read(vec!["".into()]).await.expect_err("nobody should answer").why
+    store.read(vec!["".into()]).await.expect_err("no server should respond").why
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_finds_servers_after_all_were_replaced() {
     let gated = Gated::default();
     let (remote, store) = client(Vec::new());
-    assert_eq!(unavailable(&store).await, "no server is known");
+    assert_eq!(unavailable(&store).await, "no server address is known");
     let (one, two) = (gated.open().await, gated.open().await);
     remote.seek(vec![one.0.clone()]);
     put(&store, "a", "1").await;
@@ -38,14 +38,14 @@ async fn a_client_finds_servers_after_all_were_replaced() {
     let known: BTreeSet<String> = remote.members().into_iter().map(|member| member.addr).collect();
     assert_eq!(known, BTreeSet::from([one.0.clone(), two.0.clone()]));
     gated.close(one).await;
-    assert!(get(&store, "a").await.is_some(), "it has learnt of the other one");
+    assert!(get(&store, "a").await.is_some(), "the client has learnt the second server's address");
     gated.close(two).await;
     unavailable(&store).await;
     let silent = remote.silent_for();
     assert!(silent >= PATIENCE, "{silent:?}");
     let three = gated.open().await;
     remote.seek(vec![three.0.clone()]);
-    assert!(get(&store, "a").await.is_some(), "it has been told of the next one");
+    assert!(get(&store, "a").await.is_some(), "the client uses the new seed");
     assert!(remote.silent_for() < silent);
 }
 
@@ -59,14 +59,14 @@ async fn a_gate_ends_with_its_connections() {
     gate.close().await;
     assert_eq!(watch.next().await, None);
     unavailable(&store).await;
-    // The address is free at once.
+    // The address can be reused immediately.
     let again = gated.open_at(&addr).await;
     put(&store, "a", "1").await;
     drop(again);
-    wait_for("its end", || async { TcpTransport.listen(&addr).await.ok() }).await;
+    wait_for("the dropped gate to release its address", || async { TcpTransport.listen(&addr).await.ok() }).await;
 }
 
-/// The log of this thread.
+/// Captures the log output of the current thread.
 #[derive(Clone, Default)]
 struct Log(Arc<Mutex<Vec<u8>>>);
 
@@ -101,7 +101,7 @@ async fn clients_of_a_cluster_that_began_anew_are_refused_and_their_log_says_why
     gated.cluster.send_replace(8);
     assert_eq!(watch.next().await, None);
     assert!(unavailable(&store).await.contains("another cluster"));
-    assert!(log.says(&format!("{addr} cannot be talked to: it belongs to another cluster")));
+    assert!(log.says(&format!("cannot connect to {addr}: it belongs to another cluster")));
     put(&client(vec![addr]).1, "a", "2").await;
 }
 
@@ -111,7 +111,8 @@ async fn a_server_that_keeps_its_own_store_is_told_that_it_is_in_the_wrong_place
     let (addr, _gate) = gated.open().await;
     let dir = tempfile::tempdir().expect("a directory");
     let config = support::config(dir.path(), "server", &Network::default());
-    let refused = Embedded::start(EngineConfig { join: vec![addr], ..config }).await.err().expect("no way in");
+    let refused =
+        Embedded::start(EngineConfig { join: vec![addr], ..config }).await.err().expect("the join is rejected");
     assert!(refused.to_string().contains("--store"), "{refused}");
 }
 

@@ -1,4 +1,4 @@
-//! Whoever is said to be gone is replaced as the store's leader at once; to be wrong about it costs an election.
+//! A store leader that is reported dead is replaced immediately. A false report only costs an election.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use tenure_store_embedded::{EngineConfig, RaftTiming};
 
 use crate::support::{Cluster, get, put, wait_for};
 
-/// No test waits for an election that comes by itself.
+/// Sets election timeouts so long that no election starts on its own during a test.
 fn patient(config: EngineConfig) -> EngineConfig {
     let (election_min, election_max) = (Duration::from_secs(100), Duration::from_secs(200));
     EngineConfig { timing: RaftTiming { election_min, election_max, ..RaftTiming::default() }, ..config }

@@ -1,4 +1,4 @@
-//! Real servers in this process, with real sockets and files. Part of `cargo test`.
+//! Tests that run real servers in this process, with real sockets and files. Part of `cargo test`.
 
 #[path = "../support/mod.rs"]
 mod support;

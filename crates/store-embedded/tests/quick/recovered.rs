@@ -1,4 +1,4 @@
-//! Two of three servers are lost for good, disks and all: the third founds a new cluster from what it has.
+//! Two of three servers are permanently lost with their disks, and the third bootstraps a new cluster from its data.
 
 use std::time::Duration;
 
@@ -22,14 +22,18 @@ async fn who_is_left_goes_on_from_what_it_has_and_others_join_it() {
 
     let survivor = cluster.servers.pop().expect("a server");
     survivor.shutdown().await;
-    let refused = Embedded::start(config.clone()).await.err().expect("two of three are a cluster").to_string();
+    let refused = Embedded::start(config.clone())
+        .await
+        .err()
+        .expect("recovery is rejected while two servers have quorum")
+        .to_string();
     assert!(refused.contains("the cluster is alive"), "{refused}");
 
     while let Some(lost) = cluster.servers.pop() {
         lost.shutdown().await;
     }
     for again in [false, true] {
-        let server = Embedded::start(config.clone()).await.expect("it founds a cluster");
+        let server = Embedded::start(config.clone()).await.expect("the server bootstraps a cluster");
         cluster.servers = vec![server];
         assert_eq!(cluster.leader().await, 0);
         assert!(get(&cluster.store(0), "kept").await.is_some(), "{again}: what was written is there");
@@ -40,7 +44,7 @@ async fn who_is_left_goes_on_from_what_it_has_and_others_join_it() {
             cluster.servers.remove(0).shutdown().await;
         }
     }
-    // Asked for a second time, it stayed the cluster that it was.
+    // The second forced recovery changed nothing, so the cluster still has its data.
     assert!(get(&cluster.store(0), "written").await.is_some());
     cluster.grow_with(|config| config).await;
     cluster.grow_with(|config| config).await;

@@ -1,4 +1,4 @@
-//! A disk that is full for a while, and a process that may open no more files: a snapshot can wait.
+//! A snapshot is retried while the disk is full or the process is out of file descriptors.
 
 use std::{
     io,
@@ -15,7 +15,7 @@ use tenure_store_embedded::{Embedded, EngineConfig, FileHandle, Filesystem, Hold
 
 use crate::support::{Noted, put, wait_for};
 
-/// The system's files, but no new snapshot while it is `crowded`.
+/// The real file system, except that creating a snapshot file fails while `exhausted` is set.
 #[derive(Debug)]
 struct Crowded {
     error: Errno,
@@ -64,7 +64,7 @@ impl Filesystem for Crowded {
     }
 }
 
-/// A server that takes a snapshot every 20 entries.
+/// Starts a server that takes a snapshot every 20 entries.
 async fn start(dir: &Path, filesystem: Arc<Crowded>) -> (Embedded, Noted) {
     let noted = Noted::default();
     let config = EngineConfig {

@@ -1,4 +1,4 @@
-//! Servers that were all told the same found one cluster.
+//! Identically configured servers bootstrap exactly one cluster.
 
 use std::{collections::BTreeSet, time::Duration};
 

@@ -1,5 +1,5 @@
-//! Servers are cut off at random while several clients commit; then there is peace, and every
-//! answer must turn out to have been true.
+//! Partitions servers at random while several clients commit. After the network heals, every commit result must match
+//! the store's contents.
 
 use std::{
     collections::BTreeMap,
@@ -17,7 +17,7 @@ use crate::support::{Cluster, wait_for};
 
 const STORM: Duration = Duration::from_secs(15);
 
-/// What one client heard about its own keys.
+/// The commit results that one client received, by key.
 #[derive(Default)]
 struct Heard {
     done: BTreeMap<String, Revision>,
@@ -66,7 +66,7 @@ async fn every_answer_given_in_a_storm_turns_out_to_be_true() {
         let (who, long) = ((dice >> 33) as usize % 3, 100 + (dice >> 40) % 1_500);
         cluster.network.isolate(&addrs[who]);
         if (dice >> 60).is_multiple_of(4) {
-            // No quorum, for longer than anybody waits for one.
+            // Lose quorum for longer than a commit is retried.
             cluster.network.isolate(&addrs[(who + 1) % 3]);
             tokio::time::sleep(RaftTiming::default().offer).await;
         }
@@ -80,7 +80,9 @@ async fn every_answer_given_in_a_storm_turns_out_to_be_true() {
         all.push(client.await.expect("a client ends"));
     }
     let store = cluster.store(0);
-    let there = wait_for("a read in peace", || async { store.read(vec!["client-".into()]).await.ok() }).await;
+    let there =
+        wait_for("a read after the network has healed", || async { store.read(vec!["client-".into()]).await.ok() })
+            .await;
     let there: BTreeMap<String, Revision> =
         there.entries.into_iter().map(|entry| (entry.key.to_string(), entry.modified)).collect();
     for heard in &all {
@@ -88,16 +90,20 @@ async fn every_answer_given_in_a_storm_turns_out_to_be_true() {
             assert_eq!(there.get(key), Some(at), "{key} was acknowledged");
         }
         for key in &heard.not_done {
-            assert!(!there.contains_key(key), "{key} was said to be not done");
+            assert!(!there.contains_key(key), "{key} was reported as not committed");
         }
-        assert!(heard.refused.is_empty(), "each key was tried once, so somebody repeated {:?}", heard.refused);
+        assert!(
+            heard.refused.is_empty(),
+            "each key was sent once, so these commits were repeated: {:?}",
+            heard.refused
+        );
     }
     let explained: usize = all.iter().map(|heard| heard.done.len() + heard.unknown.len()).sum();
     assert!(there.len() <= explained);
     let count = |of: fn(&Heard) -> usize| all.iter().map(of).sum::<usize>();
     let (done, not, unknown) = (count(|h| h.done.len()), count(|h| h.not_done.len()), count(|h| h.unknown.len()));
     println!("{done} commits done, {not} surely not, {unknown} unknown");
-    assert!(all.iter().all(|heard| heard.done.len() > 20), "everybody got somewhere");
+    assert!(all.iter().all(|heard| heard.done.len() > 20), "every client made progress");
     wait_for("everybody agrees", || async {
         let mut digests: Vec<_> = cluster.servers.iter().map(|server| server.digest()).collect();
         digests.dedup();

@@ -1,4 +1,4 @@
-//! Several servers: joining, leading, leaving, and being cut off.
+//! Tests with several servers: joining, elections, leaving and partitions.
 
 use std::{
     collections::BTreeSet,
@@ -56,7 +56,7 @@ async fn an_id_is_never_used_twice_even_by_a_server_that_lost_its_disk() {
     let back = Embedded::start(EngineConfig { join, ..config }).await.expect("it joins as somebody else");
     assert!(back.status().id > 3, "id {} was used before", back.status().id);
     cluster.servers.push(back);
-    // An operator need not wait until the silent one is relieved.
+    // An operator can remove the old member without waiting for it to lose its vote.
     let leader = cluster.leader().await;
     cluster.servers[leader].remove_member(old).await.expect("removed");
     cluster.wait_for_voters(3).await;
@@ -133,8 +133,8 @@ async fn all_servers_stop_and_start_and_know_everything() {
     for server in cluster.servers.drain(..) {
         server.shutdown().await;
     }
-    // Other ports this time: they tell each other. Enough of the old addresses must still be right
-    // for a quorum to find itself, so one moves.
+    // Restart one server on a new port, which it must announce. Only one moves, because enough of the old addresses
+    // must remain valid to form a quorum.
     for (n, config) in cluster.configs.iter_mut().enumerate() {
         config.join.clear();
         if n == 2 {
@@ -166,7 +166,7 @@ async fn a_server_that_leads_at_another_address_is_found_there_at_once() {
     for server in cluster.servers.drain(..) {
         server.shutdown().await;
     }
-    // The third stands for election alone, and later than a request waits for a leader.
+    // Only the third server starts an election, and it does so after a request's retry window has passed.
     let offer = RaftTiming::default().offer;
     for (config, election) in cluster.configs.iter_mut().zip([20, 20, 3].map(Duration::from_secs)) {
         config.timing = RaftTiming { election_min: election, election_max: election + offer / 10, ..config.timing };
@@ -204,7 +204,7 @@ async fn a_lease_has_its_full_time_under_a_new_leader() {
     tokio::time::sleep(TTL * 2 / 3).await;
     let before = Instant::now();
     cluster.servers[leader].transfer_leadership().await.expect("handed over");
-    // Under the old leader it would have ended a third of its time later.
+    // Under the old leader, the lease would have expired after another third of its TTL.
     loop {
         let there = get(&store, "a").await.is_some();
         if !there {
@@ -227,7 +227,7 @@ async fn a_deposed_leader_renews_no_lease_and_ends_none() {
     let lease = old.grant(TTL).await.expect("a lease");
     done(old.commit(Txn::new().put_leased("a", *b"1", lease)).await);
     cluster.network.isolate(cluster.servers[leader].addr());
-    // From the first moment: whatever it says now, it must have heard from a quorum since.
+    // The renewal must fail even right after the partition, because each one needs a fresh quorum confirmation.
     let answer = tokio::time::timeout(MINUTE, old.keep_alive(lease)).await.expect("an answer");
     assert!(answer.is_err(), "{answer:?}");
     let other = cluster.store((leader + 1) % 3);
@@ -239,7 +239,7 @@ async fn a_deposed_leader_renews_no_lease_and_ends_none() {
         new.filter(|new| *new != leader)
     })
     .await;
-    // The others keep it alive for longer than the old leader would have let it live.
+    // Renew through the other servers for longer than the old leader's deadline for the lease.
     let until = Instant::now() + TTL * 2;
     while Instant::now() < until {
         let renewed = other.keep_alive(lease).await;
@@ -265,7 +265,7 @@ async fn without_a_quorum_nothing_is_read_or_written_and_it_is_said_so() {
     assert!(matches!(store.commit(Txn::new().put("a", *b"2")).await, Committed::Unavailable(_)));
     assert!(store.read(vec!["a".into()]).await.is_err());
     assert!(store.watch(vec!["a".into()], None).await.is_err());
-    // Where a reader knows as much as this server, it may go on watching.
+    // A watch from a revision that this server has already reached can be opened without a quorum.
     assert!(store.watch(vec!["a".into()], Some(at)).await.is_ok());
     cluster.network.heal();
     wait_for("the quorum is back", || async {
@@ -276,7 +276,7 @@ async fn without_a_quorum_nothing_is_read_or_written_and_it_is_said_so() {
     cluster.shutdown().await;
 }
 
-/// Waits until a watch has told that its key has this value.
+/// Waits until the watch reports a put of this value.
 async fn hear(watch: &mut Box<dyn Watch>, value: &str) {
     let heard = async {
         while let Some(batch) = watch.next().await {
@@ -316,7 +316,7 @@ async fn a_follower_that_was_away_for_long_gets_a_snapshot() {
     let digest = cluster.servers[leader].digest();
     cluster.network.heal();
     wait_for("it has caught up", || async { (cluster.servers[away].digest() == digest).then_some(()) }).await;
-    // A watch across the gap either tells everything or ends: it does not pretend.
+    // A watch that spans the snapshot must either deliver every change or close. It must not skip changes.
     let mut told = 0;
     let across = async {
         while let Some(batch) = watch.next().await {
@@ -326,7 +326,7 @@ async fn a_follower_that_was_away_for_long_gets_a_snapshot() {
             }
         }
     };
-    tokio::time::timeout(support::PATIENCE, across).await.expect("it is not silent");
+    tokio::time::timeout(support::PATIENCE, across).await.expect("the watch delivers everything or closes");
     assert!(get(&cluster.store(away), "k/399").await.is_some());
     cluster.shutdown().await;
 }
@@ -340,7 +340,7 @@ async fn a_client_goes_on_with_another_server_when_its_own_dies_or_hangs() {
     let store: Arc<dyn Store> = Arc::new(remote);
     let lease = store.grant(MINUTE).await.expect("a lease");
     put(&store, "a", "1").await;
-    // One hangs: it is there, and says nothing.
+    // The client's server hangs: it is running but never responds.
     cluster.network.isolate(cluster.servers[0].addr());
     let start = Instant::now();
     wait_for("renewed elsewhere", || async { store.keep_alive(lease).await.ok() }).await;
@@ -351,7 +351,7 @@ async fn a_client_goes_on_with_another_server_when_its_own_dies_or_hangs() {
     .await;
     cluster.network.heal();
     cluster.leader().await;
-    // One dies.
+    // Now a server dies.
     cluster.servers.remove(1).shutdown().await;
     wait_for("a read elsewhere", || async { store.read(vec!["a".into()]).await.ok() }).await;
     cluster.shutdown().await;
@@ -392,7 +392,7 @@ async fn news_arrive_in_order_and_the_oldest_are_dropped_while_nobody_listens() 
         let Some(Incoming::Frame { frame, .. }) = next else { panic!("{next:?} is no frame") };
         heard.extend(frame);
     }
-    // The sender may have taken one more in hand before the rest was dropped.
+    // The sender may have dequeued one older frame before the others were dropped.
     assert!(heard.ends_with(&[6, 7, 8, 9]) && heard.len() <= 5, "{heard:?}");
     assert_eq!(sender.dropped() as usize + heard.len(), 10);
     server.shutdown().await;
@@ -403,8 +403,9 @@ async fn the_end_of_a_connection_is_told_after_its_frames_and_a_new_one_is_opene
     let dir = tempfile::tempdir().expect("a directory");
     let addr = support::free_addr();
     let (opened, mut openings) = tokio::sync::mpsc::unbounded_channel();
-    let sender =
-        AppSender::connect(Arc::new(TcpTransport), addr.clone(), 4, move || opened.send(()).expect("somebody counts"));
+    let sender = AppSender::connect(Arc::new(TcpTransport), addr.clone(), 4, move || {
+        opened.send(()).expect("the test is still receiving")
+    });
     for life in 0..2 {
         let (inlet, mut inbox) = AppInbox::new(16);
         let config =

@@ -1,6 +1,6 @@
-//! A server is killed again and again while it commits; nothing that it acknowledged is lost.
+//! Kills a server repeatedly while it commits, and checks that no acknowledged commit is lost.
 //!
-//! The test runs its own binary as the victim: a process of its own, on a real disk.
+//! The test runs its own binary as the victim, in a separate process on a real disk.
 
 use std::{
     io::{BufRead, BufReader},
@@ -18,11 +18,11 @@ const DIR: &str = "TENURE_TEST_VICTIM_DIR";
 const ROUNDS: usize = 25;
 
 fn config(dir: &Path) -> EngineConfig {
-    // Small, so that a kill also meets snapshots and purges.
+    // Take frequent snapshots, so that kills also hit snapshots and log purges.
     EngineConfig { snapshot_entries: 150, ..EngineConfig::new(dir, "victim", "127.0.0.1:0") }
 }
 
-/// The victim: says each number once it is acknowledged, until it is killed.
+/// The victim process: commits increasing numbers and prints each one once it is acknowledged, until it is killed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn victim() {
     let Ok(dir) = std::env::var(DIR) else { return };
@@ -44,15 +44,15 @@ fn start_victim(dir: &Path) -> (Child, BufReader<ChildStdout>) {
         .stderr(Stdio::inherit())
         .spawn()
         .expect("the victim runs");
-    let says = BufReader::new(victim.stdout.take().expect("its words"));
+    let says = BufReader::new(victim.stdout.take().expect("the victim's stdout"));
     (victim, says)
 }
 
-/// The second word of the next line that begins with `kind`, and the rest.
+/// Finds the next line that contains `kind`, and returns the number and the word that follow it.
 fn heard(says: &mut BufReader<ChildStdout>, kind: &str) -> Option<(u64, String)> {
     let mut line = String::new();
     while says.read_line(&mut line).ok()? > 0 {
-        // The last line of a killed process may be cut.
+        // The last line of a killed process may be truncated.
         if let (true, Some(rest)) = (line.ends_with('\n'), line.split(kind).nth(1)) {
             let mut words = rest.split_whitespace();
             let number = words.next()?.parse().ok()?;
@@ -74,11 +74,11 @@ fn acknowledged_commits_are_never_lost() {
         assert!(found >= acknowledged, "round {round}: {acknowledged} acknowledged, {found} found");
         assert_eq!(sound, "true", "round {round}");
         pause = pause.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        // However slow the machine is: after so many more, and somewhere in the middle of the next.
+        // Kill after a random number of commits, partway through the next one, regardless of the machine's speed.
         let enough = (pause >> 33) % 40;
         let (kill, killed) = std::sync::mpsc::channel::<()>();
         let killer = std::thread::spawn(move || {
-            // Whether it is told, or the victim has ended by itself, which the next round would notice.
+            // Wake up on the signal, or when the victim has exited by itself, which the next round would detect.
             let _either = killed.recv();
             std::thread::sleep(Duration::from_micros((pause >> 40) % 5_000));
             victim.kill().expect("killed");

@@ -1,4 +1,4 @@
-//! The tests that take long, and the measurements. Part of `cargo xtask test`.
+//! Slow tests and benchmarks. Part of `cargo xtask test`.
 
 #[path = "../support/mod.rs"]
 mod support;

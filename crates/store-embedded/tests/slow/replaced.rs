@@ -1,4 +1,5 @@
-//! Servers come and go, each new one with an empty disk: what is left takes writes, and only who lives votes.
+//! Servers are replaced by new ones with empty disks. The cluster must keep accepting writes, and only live servers may
+//! remain voters.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -7,7 +8,7 @@ use tenure_store_embedded::{Embedded, EngineConfig, RaftTiming};
 
 use crate::support::{Cluster, Noted, get, put, wait_for};
 
-/// Whoever dies is relieved after two seconds here.
+/// Shortens the time after which a dead voter loses its vote to two seconds.
 fn quick(config: EngineConfig) -> EngineConfig {
     EngineConfig { timing: RaftTiming { relief: Duration::from_secs(2), ..RaftTiming::default() }, ..config }
 }
@@ -22,7 +23,7 @@ async fn add(cluster: &mut Cluster) {
     cluster.grow_with(quick).await;
 }
 
-/// Waits until those who vote are so many, and all of them are there.
+/// Waits until there are `count` voters and all of them are alive.
 async fn living_voters(cluster: &Cluster, count: usize) {
     let alive: BTreeSet<u64> = cluster.servers.iter().map(|server| server.status().id).collect();
     wait_for(&format!("{count} voters, all alive"), || async {
@@ -40,7 +41,7 @@ async fn ends_well(cluster: Cluster) {
     cluster.shutdown().await;
 }
 
-/// The first server of the list gives its vote back and ends.
+/// Makes the first server in the list leave the cluster and shut down.
 async fn first_leaves(cluster: &mut Cluster) {
     let old = cluster.servers.remove(0);
     old.leave().await.expect("it gives its vote back");
@@ -135,7 +136,7 @@ async fn the_last_server_keeps_its_vote_and_others_may_come_again() {
         living_voters(&cluster, 1).await;
     }
     let refused = cluster.servers[0].leave().await.expect_err("nobody is left to vote");
-    assert!(refused.why.contains("the last server"), "{}", refused.why);
+    assert!(refused.why.contains("the last voter"), "{}", refused.why);
     add(&mut cluster).await;
     add(&mut cluster).await;
     living_voters(&cluster, 3).await;
@@ -161,17 +162,17 @@ async fn five_become_three_as_they_die_and_three_stay_three() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_removed_server_that_starts_with_its_old_disk_joins_anew() {
     let mut cluster = three().await;
-    // The founder has no --join: what it knows of the others is in its log.
+    // The server that bootstrapped the cluster has no `--join`, so it must find the others from its log.
     let (old, config) = (cluster.servers.remove(0), cluster.configs.remove(0));
     let id = old.status().id;
     old.leave().await.expect("it gives its vote back");
     old.shutdown().await;
-    let again = Embedded::start(config.clone()).await.expect("it joins anew");
+    let again = Embedded::start(config.clone()).await.expect("the server rejoins");
     assert_ne!(again.status().id, id, "no id is given twice");
     assert_eq!(again.status().cluster, cluster.servers[0].status().cluster);
     cluster.servers.push(again);
     living_voters(&cluster, 3).await;
-    // And once more, as the one that it is now.
+    // Restart the server once more. It must resume as the new member.
     let again = cluster.servers.pop().expect("the last one");
     again.shutdown().await;
     cluster.servers.push(Embedded::start(config).await.expect("it goes on"));
@@ -187,18 +188,21 @@ async fn a_removed_server_that_hears_of_it_only_later_ends_and_joins_when_it_is_
     old.shutdown().await;
     let noted = Noted::default();
     cluster.network.isolate(&config.bind);
-    let alone = Embedded::start(EngineConfig { fatal: noted.hook(), ..config.clone() }).await.expect("nobody says no");
+    let alone = Embedded::start(EngineConfig { fatal: noted.hook(), ..config.clone() })
+        .await
+        .expect("the isolated server starts");
     assert!(!alone.status().has_quorum && !noted.happened());
     cluster.network.heal();
-    wait_for("the news", || async { noted.happened().then_some(()) }).await;
+    wait_for("the server to detect its removal", || async { noted.happened().then_some(()) }).await;
     assert!(noted.first().is_some_and(|fatal| fatal.what.contains("was removed")));
     alone.shutdown().await;
-    cluster.servers.push(Embedded::start(config).await.expect("it joins anew"));
+    cluster.servers.push(Embedded::start(config).await.expect("the server rejoins"));
     living_voters(&cluster, 3).await;
     ends_well(cluster).await;
 }
 
-/// Three servers of which each is forgotten after three seconds of silence if it does not vote, and a fourth.
+/// Starts three servers that remove an unreachable learner after three seconds. Also returns that setting, for adding a
+/// fourth server.
 async fn soon_forgotten() -> (Cluster, fn(EngineConfig) -> EngineConfig) {
     let brief = |config| {
         let config = quick(config);
@@ -213,7 +217,7 @@ async fn a_newcomer_has_not_been_silent_for_as_long_as_its_leader_leads() {
     tokio::time::sleep(Duration::from_secs(4)).await;
     cluster.grow_with(brief).await;
     let newcomer = cluster.servers[3].status().id;
-    wait_for("the newcomer to be heard", || async {
+    wait_for("the new server to be reachable", || async {
         let status = cluster.servers[cluster.leader_now()?].status();
         status.members.iter().any(|member| member.id == newcomer && member.reachable == Some(true)).then_some(())
     })
@@ -234,9 +238,9 @@ async fn a_server_that_was_forgotten_while_it_was_cut_off_ends_and_joins_when_it
     })
     .await;
     cluster.network.heal();
-    wait_for("the news", || async { noted.happened().then_some(()) }).await;
+    wait_for("the server to detect its removal", || async { noted.happened().then_some(()) }).await;
     away.shutdown().await;
-    let again = Embedded::start(config).await.expect("it joins anew");
+    let again = Embedded::start(config).await.expect("the server rejoins");
     wait_for("it to be a member", || async { again.status().has_quorum.then_some(()) }).await;
     again.shutdown().await;
     cluster.shutdown().await;

@@ -1,4 +1,5 @@
-//! Numbers, on request: `cargo test --release -p tenure-store-embedded --test slow speed -- --ignored --nocapture --test-threads=1`.
+//! Benchmarks, run on request: `cargo test --release -p tenure-store-embedded --test slow speed -- --ignored
+//! --nocapture --test-threads=1`.
 
 use std::{
     sync::Arc,
@@ -13,7 +14,7 @@ use crate::support::{self, Cluster, done, gated::Gated};
 
 const LONG: Duration = Duration::from_secs(3);
 
-/// Processor time of this process so far, in seconds.
+/// Returns the CPU time that this process has used so far, in seconds.
 fn processor_time() -> f64 {
     let stat = std::fs::read_to_string("/proc/self/stat").expect("this process");
     let fields: Vec<&str> = stat.rsplit(')').next().expect("fields").split_whitespace().collect();
@@ -38,7 +39,7 @@ async fn commits_per_second(store: &Arc<dyn Store>, writers: usize) -> (f64, Dur
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a measurement, not a judgement"]
+#[ignore = "a benchmark, not a test"]
 async fn measure() {
     for servers in [1, 3] {
         let cluster = Cluster::of(servers).await;
@@ -58,7 +59,7 @@ async fn measure() {
     }
 }
 
-/// From the moment the leader is cut off to the next commit through another server.
+/// Measures the time from partitioning the leader to the next successful commit through another server.
 async fn failover() -> Duration {
     let cluster = Cluster::of(3).await;
     let leader = cluster.leader().await;
@@ -75,7 +76,7 @@ async fn failover() -> Duration {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "a measurement, not a judgement"]
+#[ignore = "a benchmark, not a test"]
 async fn measure_word_that_there_is_more() {
     let gated = Gated::default();
     let (addr, _gate) = gated.open().await;
@@ -91,5 +92,5 @@ async fn measure_word_that_there_is_more() {
         times.push(told.elapsed());
     }
     times.sort();
-    println!("another server hears that there is more after {:?}, 99 % within {:?}", times[500], times[990]);
+    println!("notification latency between servers: median {:?}, p99 {:?}", times[500], times[990]);
 }

@@ -1,4 +1,4 @@
-//! Servers that all answer from one store, which none of them keeps.
+//! Test servers that are gates in front of one shared memory store.
 
 use std::{
     collections::BTreeMap,
@@ -11,11 +11,11 @@ use tokio::sync::watch;
 
 use super::{PATIENCE, free_addr};
 
-/// What they share.
+/// The state that the test gates share.
 pub(crate) struct Gated {
     pub(crate) memory: Memory,
     pub(crate) cluster: watch::Sender<u128>,
-    /// How often any of them was told that there is more.
+    /// Total number of new-data notifications that the gates have received.
     heard: watch::Sender<usize>,
     names: Arc<Mutex<BTreeMap<String, String>>>,
 }
@@ -32,7 +32,7 @@ impl Default for Gated {
 }
 
 impl Gated {
-    /// One more server.
+    /// Opens another gate on a free address.
     pub(crate) async fn open(&self) -> (String, OpenGate) {
         let addr = free_addr();
         let gate = self.open_at(&addr).await;
@@ -52,17 +52,17 @@ impl Gated {
         gate.open(TcpTransport.listen(addr).await.expect("the address is free"))
     }
 
-    /// Ends a server for good.
+    /// Closes a gate and removes it from the server list.
     pub(crate) async fn close(&self, (addr, gate): (String, OpenGate)) {
         gate.close().await;
         self.names(|names| names.remove(&addr));
     }
 
-    /// Waits until they were told so often.
+    /// Waits until the gates have received `count` notifications in total.
     pub(crate) async fn hear(&self, count: usize) {
         let mut heard = self.heard.subscribe();
         let heard = tokio::time::timeout(PATIENCE, heard.wait_for(|heard| *heard >= count)).await;
-        drop(heard.expect("it should be told in time"));
+        drop(heard.expect("the notification arrives in time"));
     }
 
     pub(crate) fn heard(&self) -> usize {

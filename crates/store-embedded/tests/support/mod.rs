@@ -1,4 +1,4 @@
-//! Clusters for tests: real servers in this process, over real sockets that can be cut.
+//! Test clusters: real servers in this process, connected by real sockets that can be partitioned.
 #![allow(dead_code, reason = "each test binary uses its own part of this")]
 
 use std::{
@@ -24,10 +24,10 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 pub(crate) mod gated;
 
-/// How long a test waits for what must come.
+/// Maximum time that a test waits for an expected event.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Waits until `reached` gives something.
+/// Polls `reached` until it returns `Some`. Panics after the timeout.
 #[track_caller]
 pub(crate) fn wait_for<T, F: Future<Output = Option<T>>>(
     what: &str,
@@ -40,21 +40,21 @@ pub(crate) fn wait_for<T, F: Future<Output = Option<T>>>(
             if let Some(found) = reached().await {
                 return found;
             }
-            assert!(Instant::now() < until, "{what}: not within {PATIENCE:?}");
+            assert!(Instant::now() < until, "timed out after {PATIENCE:?} waiting for: {what}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 }
 
-/// The network of a test: who is cut off from whom, and what is lost.
+/// A test network that can partition addresses and drop responses.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Network(Arc<Mutex<Faults>>);
 
 #[derive(Debug, Default)]
 struct Faults {
-    /// Addresses that nothing leaves and nothing reaches.
+    /// Addresses that can neither send nor receive.
     islands: HashSet<String>,
-    /// The next commit is sent, and its answer is lost with the connection.
+    /// Whether to deliver the next commit, but drop its response and break its connection.
     lose_answer: bool,
 }
 
@@ -63,22 +63,22 @@ impl Network {
         with(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// What a process at `home` sees of it.
+    /// Returns the transport for a process at the given address.
     pub(crate) fn at(&self, home: &str) -> Arc<dyn Transport> {
         Arc::new(Wire { network: self.clone(), home: home.to_owned() })
     }
 
-    /// Cuts an address off: bytes sent are swallowed, nothing arrives, no connection is made.
+    /// Partitions an address: sent bytes are dropped, nothing arrives, and new connections hang.
     pub(crate) fn isolate(&self, addr: &str) {
         self.faults(|faults| faults.islands.insert(addr.to_owned()));
     }
 
-    /// Ends that. Connections from before stay broken.
+    /// Ends all partitions. Connections that were cut stay broken.
     pub(crate) fn heal(&self) {
         self.faults(|faults| faults.islands.clear());
     }
 
-    /// The answer to the next commit is lost.
+    /// Drops the response to the next commit.
     pub(crate) fn lose_next_answer(&self) {
         self.faults(|faults| faults.lose_answer = true);
     }
@@ -112,19 +112,19 @@ impl Transport for Wire {
     }
 }
 
-/// The calling end of a connection. Cutting one end is enough: nothing passes either way.
+/// The client end of a connection. Cutting only this end is enough to block both directions.
 struct Cuttable {
     inner: Box<dyn Stream>,
     network: Network,
     ends: (String, String),
     purpose: LinkPurpose,
     severed: bool,
-    /// Every answer on it is lost, and then it breaks.
+    /// If set, all responses on this connection are dropped, and the connection breaks at this time.
     doomed: Option<tokio::time::Instant>,
 }
 
-/// How long the requests on a doomed connection have to be carried out. Other answers than the one that
-/// is to be lost may come first; to break it then would lose the request, too.
+/// Delay before a doomed connection breaks, so that its requests have time to execute. Breaking it at the first
+/// response could lose the commit itself, because other responses may arrive first.
 const DOOM: Duration = Duration::from_secs(1);
 
 impl Cuttable {
@@ -133,7 +133,8 @@ impl Cuttable {
         self.severed
     }
 
-    /// A commit is the request of kind 1: length, number, relayed, kind.
+    /// Whether a frame is a commit request. The layout is length, request number, `relayed` flag and kind; a commit is
+    /// kind 1.
     fn carries_a_commit(&self, bytes: &[u8]) -> bool {
         let after_number = bytes.iter().skip(4).skip_while(|byte| **byte >= 0x80).skip(1).collect::<Vec<_>>();
         self.purpose == LinkPurpose::Store && after_number.get(1) == Some(&&1)
@@ -144,7 +145,7 @@ impl AsyncRead for Cuttable {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let polled = Pin::new(&mut self.inner).poll_read(cx, buf);
         if self.is_severed() {
-            // Whatever came is lost. The waker stays with the socket: silence ends the connection.
+            // Drop any data that arrived. The socket keeps the waker, and the caller's timeout ends the connection.
             buf.clear();
             if polled.is_ready() {
                 let waker = cx.waker().clone();
@@ -191,12 +192,12 @@ impl AsyncWrite for Cuttable {
     }
 }
 
-/// A free port, told to nobody else for now.
+/// Returns an address with a free port that is not currently handed out to any other test.
 pub(crate) fn free_addr() -> String {
     format!("127.0.0.1:{}", free_port())
 }
 
-/// Notes instead of aborting.
+/// Records fatal errors instead of aborting the process.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Noted(Arc<Mutex<Vec<Fatal>>>, Arc<AtomicBool>);
 
@@ -218,13 +219,13 @@ impl Noted {
     }
 }
 
-/// A server's settings in a directory below `root`, on a network.
+/// Returns the configuration for a server on `network`, with its data directory under `root`.
 pub(crate) fn config(root: &Path, name: &str, network: &Network) -> EngineConfig {
     let addr = free_addr();
     EngineConfig { transport: network.at(&addr), ..EngineConfig::new(root.join(name), name, addr) }
 }
 
-/// Some servers in one cluster.
+/// A test cluster of servers in this process.
 pub(crate) struct Cluster {
     pub(crate) dir: tempfile::TempDir,
     pub(crate) network: Network,
@@ -233,12 +234,12 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Founds a cluster and joins the others one after the other.
+    /// Bootstraps a cluster, and then joins the remaining servers one at a time.
     pub(crate) async fn of(count: usize) -> Cluster {
         Cluster::with(count, |config| config).await
     }
 
-    /// The same, each server with settings of its own.
+    /// Like [`Cluster::of`], but passes each server's configuration through `adjust`.
     pub(crate) async fn with(count: usize, adjust: impl Fn(EngineConfig) -> EngineConfig) -> Cluster {
         let dir = tempfile::tempdir().expect("a directory");
         let network = Network::default();
@@ -256,12 +257,12 @@ impl Cluster {
         self.dir.path().to_owned()
     }
 
-    /// One more server.
+    /// Adds one server to the cluster.
     pub(crate) async fn grow(&mut self) {
         self.grow_with(|config| config).await;
     }
 
-    /// The same, with settings of its own.
+    /// Like [`Cluster::grow`], but passes the server's configuration through `adjust`.
     pub(crate) async fn grow_with(&mut self, adjust: impl Fn(EngineConfig) -> EngineConfig) {
         let config = adjust(self.next());
         self.add(config).await;
@@ -287,7 +288,7 @@ impl Cluster {
         .await;
     }
 
-    /// Where the leader is in `servers`.
+    /// Waits for a leader, and returns its index in `servers`.
     pub(crate) async fn leader(&self) -> usize {
         wait_for("a leader", || async { self.leader_now() }).await
     }
