@@ -1,6 +1,6 @@
-//! The shell around the group committer: carries submissions to the machine, its orders to the
-//! writers, and the writers' answers back. One task per hub; it ends when the hub's last handle is
-//! dropped, and its writers with it.
+//! The task that drives the group committer. It passes submissions to the state machine, commands to the writers, and
+//! the writers' results back to the state machine. There is one task per hub. The task and its writers exit when the
+//! hub's last handle is dropped.
 
 use std::{
     collections::HashMap,
@@ -24,49 +24,48 @@ use super::{
 };
 use crate::world::World;
 
-/// What a writer gets. At most one [`Order::Do`] is under way per writer, so its queue is as
-/// short as that.
+/// A command for a writer. A writer has at most one [`WriterCommand::Do`] in progress, so its queue stays short.
 #[derive(Debug)]
 pub enum Order<P> {
-    /// Do this, and answer.
+    /// Do this work and send back the result.
     Do(BatchId, Work<P>),
-    /// End it as soon as possible, answer or not.
+    /// Cancel this work as soon as possible, even if the sink has not responded.
     Cut(BatchId),
 }
 
-/// Ends when that batch is cut.
+/// Completes when the committer cancels `batch`.
 pub(super) async fn cut<P>(orders: &mut mpsc::UnboundedReceiver<Order<P>>, batch: BatchId) {
     loop {
         match orders.recv().await {
             Some(Order::Cut(which)) if which == batch => return,
-            // A writer has one order at a time.
+            // A writer works on one batch at a time, so any other command is stale.
             Some(_) => {}
-            // The hub is gone and so is everybody who waits; let it end.
+            // The hub has been dropped and no caller is waiting, so the work can be cancelled.
             None => return,
         }
     }
 }
 
-/// Takes orders to one writer, without waiting.
+/// Sends a command to one writer without blocking.
 pub type ToWriter<P> = Box<dyn Fn(Order<P>) + Send + Sync>;
 
-/// Where writers answer; works from any thread.
+/// The channel on which writers send their results. It can be used from any thread.
 pub type Answers = mpsc::UnboundedSender<(BatchId, Answer)>;
 
-/// The handles' side. A flow has at most one write under way, so the queue behind it is never longer
-/// than the number of flows.
+/// The handle through which flows submit batches to the committer task. A flow has at most one write in flight, so the
+/// queue is never longer than the number of flows.
 pub struct Group<P> {
     wishes: mpsc::UnboundedSender<HandleRequest<P>>,
     tickets: AtomicU64,
 }
 
-/// What handles send.
+/// A request from a flow's handle to the committer task.
 enum HandleRequest<P> {
     Submit(Submission<P>, oneshot::Sender<Written>),
     Withdraw(FlowId, Ticket),
 }
 
-/// Withdraws a submission whose writer stopped waiting.
+/// A guard that withdraws the submission if the caller stops waiting for the result.
 struct Waiting<'w, P> {
     wishes: &'w mpsc::UnboundedSender<HandleRequest<P>>,
     flow: &'w FlowId,
@@ -77,14 +76,14 @@ struct Waiting<'w, P> {
 impl<P> Drop for Waiting<'_, P> {
     fn drop(&mut self) {
         if !self.told {
-            // Without the task there is nothing to withdraw from.
+            // If the task has exited, there is nothing to withdraw.
             drop(self.wishes.send(HandleRequest::Withdraw(self.flow.clone(), self.ticket)));
         }
     }
 }
 
 impl<P: Payload> Group<P> {
-    /// Starts the task. The dice make the nonces: they must differ in every process.
+    /// Starts the committer task. `rng` generates the nonces, so its seed must be different in every process.
     pub fn start(
         world: Arc<dyn World>,
         dice: Dice,
@@ -98,7 +97,7 @@ impl<P: Payload> Group<P> {
         Group { wishes, tickets: AtomicU64::new(0) }
     }
 
-    /// Hands one flow's batch in and waits for what became of it.
+    /// Submits one flow's batch and waits for the result.
     pub async fn write(&self, permit: Permit<'_>, seq: u64, target: Target, load: impl Into<Arc<P>>) -> Written {
         let ticket = Ticket(self.tickets.fetch_add(1, Ordering::Relaxed));
         let grant = permit.grant;
@@ -124,7 +123,10 @@ impl<P: Payload> Group<P> {
 }
 
 fn gone() -> Written {
-    Written::Failed(Reason::new(Code::SinkUnreachable, "the sink's task has ended; the next start opens it anew"))
+    Written::Failed(Reason::new(
+        Code::SinkUnreachable,
+        "the sink's background task has exited; the sink is reopened when the flow restarts",
+    ))
 }
 
 struct Shell<P> {
@@ -165,8 +167,8 @@ impl<P: Payload> Shell<P> {
         }
     }
 
-    /// The machine is asked as of its last step: what has come due since then is not over, it is
-    /// what to wake for at once.
+    /// Sleeps until the committer needs a tick. The wake-up time is computed from the time of the last step, so that
+    /// anything that has become due since then wakes the task immediately instead of being skipped.
     async fn wake(&self, stepped: Moment) {
         match self.machine.wake(stepped) {
             Some(moment) => self.world.sleep(moment.since(self.world.now())).await,
@@ -179,7 +181,7 @@ impl<P: Payload> Shell<P> {
             Effect::Do { batch, writer, work } => (self.writers[writer])(Order::Do(batch, work)),
             Effect::Cut { batch, writer } => (self.writers[writer])(Order::Cut(batch)),
             Effect::Reply(ticket, written) => {
-                // A caller that dropped its future does not want to know.
+                // The caller may have dropped its future, in which case the result is discarded.
                 if let Some(tell) = self.waiting.remove(&ticket) {
                     drop(tell.send(written));
                 }
@@ -201,7 +203,7 @@ mod tests {
 
     use super::*;
 
-    /// A clock that is a millisecond later at each look: work takes time.
+    /// A clock that advances by a millisecond each time it is read, to simulate work taking time.
     #[derive(Default)]
     struct Busy(Arc<AtomicU64>);
 

@@ -1,4 +1,4 @@
-//! What an answer means for those who were in the batch.
+//! Applies a writer's result to the entries that were in the batch.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -68,7 +68,8 @@ impl<P: Payload> Committer<P> {
         }
     }
 
-    /// Nothing was committed under this attempt; but a fence row may show an earlier one of ours.
+    /// Handles a fence mismatch. This attempt committed nothing, but a fence row may show that one of our earlier
+    /// attempts did.
     fn fenced(
         &mut self,
         round: Round,
@@ -91,8 +92,9 @@ impl<P: Payload> Committer<P> {
         self.start(round, others, out);
     }
 
-    /// One fence row that carries an attempt's nonce proves the attempt for all its members, also
-    /// for those whose row has moved on since.
+    /// Reports as committed every entry that was sent under a nonce in `seen`, and returns the other entries. A single
+    /// fence row with an attempt's nonce proves that the attempt committed for all its members, including those whose
+    /// own fence row has changed since.
     fn settle_proven(
         &mut self,
         entries: Group<P>,
@@ -138,13 +140,14 @@ impl<P: Payload> Committer<P> {
             }
         }
         match before {
-            // It was said of all of them; with one less it may have been about that one.
+            // The earlier error was for the whole group. If an entry has left the group, that entry may have caused it,
+            // so the rest are retried instead.
             Some(refusal) if expected.len() == asked => self.refused(round, expected, refusal, out),
             _ => self.start(round, expected, out),
         }
     }
 
-    /// A refusal, from the sink or (for a confused writer) an answer that does not fit.
+    /// Handles an error from the sink, or a result that does not match the work that the writer was given.
     fn refused(&mut self, round: Round, entries: Group<P>, refusal: Answer, out: &mut Vec<Effect<P>>) {
         match refusal {
             Answer::Refused(refusal) if entries.len() > 1 => self.divide(entries, &refusal),
@@ -168,14 +171,15 @@ impl<P: Payload> Committer<P> {
             Answer::Again { target, reason } => self.again(round.now, entries, target, &reason, out),
             Answer::Ambiguous(reason) => self.out_of_reach(round.now, entries, &reason, out),
             Answer::Done { .. } | Answer::Looked(_) | Answer::Fenced(_) | Answer::Held { .. } => {
-                let reason = Reason::new(Code::SinkRefuses, "the writer gave an answer that fits no question");
+                let reason =
+                    Reason::new(Code::SinkRefuses, "internal error: the writer's response does not match the request");
                 entries.into_iter().for_each(|entry| self.reply(entry, Written::Failed(reason.clone()), out));
             }
         }
     }
 
-    /// First by flow: a flow that is not under suspicion goes back to the fresh ones, the suspects are
-    /// halved (or the named one is set apart) and tried again.
+    /// Narrows a rejected batch down to one flow. Flows that write to another table return to the ready queue. The
+    /// suspects are split in half (or the flow that the sink named is separated from the rest) and retried.
     fn divide(&mut self, entries: Group<P>, refusal: &RowRefusal) {
         let (mut suspects, innocent) = by_target(entries, refusal.target.as_ref());
         self.push_first(innocent.into_iter());
@@ -189,7 +193,7 @@ impl<P: Payload> Committer<P> {
             }
             None => suspects.split_off(suspects.len() / 2),
         };
-        // With a name, those before and after it are tried as one group.
+        // When the sink named a flow, the entries before and after it are retried as one group.
         if named.is_some() {
             suspects.extend(rest);
             self.suspects.extend((!suspects.is_empty()).then_some(suspects));
@@ -198,7 +202,7 @@ impl<P: Payload> Committer<P> {
         }
     }
 
-    /// Then by row.
+    /// Takes the next step in the search for the rejected rows of a single flow.
     pub(super) fn go_on_hunting(&mut self, round: Round, mut entry: Entry<P>, out: &mut Vec<Effect<P>>) {
         match entry.bisection.as_mut().map_or(Next::Found(Vec::new()), |bisection| bisection.next()) {
             Next::Probe(rows) => {
@@ -206,7 +210,7 @@ impl<P: Payload> Committer<P> {
                 self.open(Round { suspect: true, ..round }, vec![entry], WorkState::Probing, work, out);
             }
             Next::Found(rows) if rows.is_empty() => {
-                let detail = format!("{} refuses a batch, but none of its rows", entry.what.target);
+                let detail = format!("{} rejects a batch as a whole, but accepts each of its rows", entry.what.target);
                 self.reply(entry, Written::Failed(Reason::new(Code::SinkRefuses, detail)), out);
             }
             Next::Found(rows) => {
@@ -214,8 +218,7 @@ impl<P: Payload> Committer<P> {
                 self.start(Round { suspect: true, ..round }, vec![entry], out);
             }
             Next::GiveUp(error) => {
-                let detail =
-                    format!("{} refuses too many rows of one batch; the last error: {error}", entry.what.target);
+                let detail = format!("{} rejects too many rows of one batch; last error: {error}", entry.what.target);
                 self.reply(entry, Written::Failed(Reason::new(Code::SinkRefuses, detail)), out);
             }
         }
@@ -241,7 +244,7 @@ impl<P: Payload> Committer<P> {
         }
     }
 
-    /// Something is in the way that may go away.
+    /// Handles a transient error that affects one table or, if `target` is `None`, the whole sink.
     fn again(
         &mut self,
         now: Moment,
@@ -258,7 +261,8 @@ impl<P: Payload> Committer<P> {
         self.put_off(now, troubled, reason, out);
     }
 
-    /// They are tried again after a pause, apart from the others, while their patience lasts.
+    /// Schedules the entries for a retry after a backoff, separately from other entries. Entries that have been failing
+    /// for `RETRY_TIMEOUT` fail instead.
     fn put_off(&mut self, now: Moment, mut troubled: Group<P>, reason: &Reason, out: &mut Vec<Effect<P>>) {
         let out_of_patience = |entry: &mut Entry<P>| now.since(*entry.troubled.get_or_insert(now)) >= PATIENCE;
         for entry in troubled.extract_if(.., out_of_patience).collect::<Vec<_>>() {
@@ -270,13 +274,14 @@ impl<P: Payload> Committer<P> {
         }
     }
 
-    /// The sink as a whole is out of reach: everybody waits, and is told when patience ends.
+    /// Handles an unreachable sink. All entries wait for a retry, and each fails once it has waited for
+    /// `RETRY_TIMEOUT`.
     fn out_of_reach(&mut self, now: Moment, entries: Group<P>, reason: &Reason, out: &mut Vec<Effect<P>>) {
         let tries = self.down.map_or(0, |down| down.tries + 1);
         let since = self.down.map_or(now, |down| down.since);
         self.down = Some(Down { since, until: now.after(pause(tries)), tries });
         self.last_fresh = None;
-        // Doubtful ones and hunts keep what they know; they go first.
+        // Unconfirmed entries and bisections keep their state, and are retried first.
         let (hunting, plain): (Group<P>, Group<P>) = entries.into_iter().partition(|entry| entry.bisection.is_some());
         self.suspects.extend(hunting.into_iter().map(|entry| vec![entry]));
         self.push_first(plain.into_iter());
@@ -287,7 +292,8 @@ impl<P: Payload> Committer<P> {
     }
 }
 
-/// Those of the target (everybody, if none is named or nobody is of it), and the others.
+/// Splits the entries into those that write to `target` and the others. If `target` is `None` or matches no entry, all
+/// entries are in the first group.
 fn by_target<P>(entries: Group<P>, target: Option<&Target>) -> (Group<P>, Group<P>) {
     let of_target = |entry: &Entry<P>| target.is_some_and(|target| entry.what.target == *target);
     if entries.iter().any(of_target) { entries.into_iter().partition(of_target) } else { (entries, Vec::new()) }

@@ -1,59 +1,59 @@
-//! Which rows of one flow's batch does the table refuse? Found by trying parts of it.
+//! Finds the rows of one flow's batch that the table rejects, by trying parts of the batch.
 //!
-//! A part is tried together with everything known to be good, in a transaction that is always
-//! rolled back: a row may be refused only because of another row of the same batch (two rows with
-//! one key), and what passed here passes again when it is committed.
+//! Each part is tried together with all rows known to be good, in a transaction that is always rolled back. A row may
+//! be rejected only because of another row in the same batch (two rows with the same key), so this ensures that the
+//! rows that pass here also pass when they are committed.
 
 use std::ops::Range;
 
 use super::REFUSED_MAX;
 
-/// After this many tries a batch is given up as a whole: enough for one in three rows of a window that did not
-/// grow. A window that takes long shrinks.
+/// Maximum number of probes before the whole batch fails. This is enough for a batch in which every third row is bad,
+/// as long as the flow's window has not grown. A window shrinks when its writes are slow.
 pub const PROBES_MAX: u32 = 2_500;
 
-/// When so many rows were found bad, one of them is tried again at the end: what refused them (a constraint, a
-/// partition that was missing) may have been mended meanwhile.
+/// If more than this many bad rows were found, one of them is retried at the end, because the cause (a constraint, a
+/// missing partition) may have been fixed during the search.
 const DOUBTED: usize = 10;
 
-/// A row that the table refuses, and why.
+/// A row that the table rejects, with the error.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RefusedRow {
-    /// Its index in the flow's batch.
+    /// The row's index in the flow's batch.
     pub row: usize,
-    /// The sink's words.
+    /// The sink's error message.
     pub error: Box<str>,
 }
 
-/// What to do next.
+/// The next step of a bisection.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Next {
     /// Try these rows.
     Probe(Vec<Range<usize>>),
     /// All bad rows are known.
     Found(Vec<RefusedRow>),
-    /// Too many: the last error.
+    /// There are too many bad rows. Contains the last error.
     GiveUp(Box<str>),
 }
 
-/// A hunt for the bad rows of one batch.
+/// A search for the bad rows of one batch.
 #[derive(Clone, Debug)]
 pub(super) struct Bisection {
     good: Vec<Range<usize>>,
     trying: Option<Range<usize>>,
-    /// Parts still to be tried; the last one next.
+    /// The parts that remain to be tried. The last element is tried next.
     todo: Vec<Range<usize>>,
     found: Vec<RefusedRow>,
     probes: u32,
     last_error: Box<str>,
-    /// True once a bad row has been tried again.
+    /// Whether the recheck of a bad row has been started. There is at most one per search.
     doubted: bool,
-    /// True while it is.
+    /// Whether that recheck of a bad row is in progress.
     doubting: bool,
 }
 
 impl Bisection {
-    /// `rows` were refused as a whole with `error`; `suspect` is the row that the sink named.
+    /// Starts a search after the sink rejected `rows` with `error`. `suspect` is the row that the sink named, if any.
     pub(super) fn start(rows: Vec<Range<usize>>, error: &str, suspect: Option<usize>) -> Bisection {
         let mut bisection = Bisection {
             good: Vec::new(),
@@ -65,7 +65,7 @@ impl Bisection {
             doubted: false,
             doubting: false,
         };
-        // One part that is refused as a whole need not be tried as a whole again.
+        // A single range has just been rejected as a whole, so split it without trying it again.
         if bisection.todo.len() == 1 {
             bisection.trying = bisection.todo.pop();
             bisection.refused(error, suspect);
@@ -73,18 +73,18 @@ impl Bisection {
         bisection
     }
 
-    /// The part under trial passed.
+    /// Records that the sink accepted the current part.
     pub(super) fn passed(&mut self) {
         self.good.extend(self.trying.take());
         if std::mem::take(&mut self.doubting) {
-            // Then nothing is known of the others either.
+            // A bad row passed its recheck, so the other bad rows must be tried again too.
             let others = std::mem::take(&mut self.found).into_iter().map(|bad| bad.row..bad.row + 1);
             self.todo.extend(joined(others.collect()));
         }
     }
 
-    /// The part under trial was refused. The named row only decides where to cut: it is believed
-    /// guilty when it has been refused with nothing but good rows beside it.
+    /// Records that the sink rejected the current part. `suspect` only decides where the part is split: a row counts as
+    /// bad only after it has been rejected with nothing but good rows beside it.
     pub(super) fn refused(&mut self, error: &str, suspect: Option<usize>) {
         self.last_error = error.into();
         self.doubting = false;
@@ -97,19 +97,19 @@ impl Bisection {
         self.todo.extend(pieces.into_iter().rev());
     }
 
-    /// The trial did not take place; the part is tried again.
+    /// Records that the probe had no result, so the current part will be tried again.
     pub(super) fn undecided(&mut self) {
         self.todo.extend(self.trying.take());
     }
 
-    /// What to do next.
+    /// Returns the next step of the search.
     pub(super) fn next(&mut self) -> Next {
         if self.todo.is_empty() && !self.doubted && self.found.len() > DOUBTED && !self.good.is_empty() {
             (self.doubted, self.doubting) = (true, true);
             self.todo.extend(self.found.pop().map(|bad| bad.row..bad.row + 1));
         }
         let Some(part) = self.todo.pop() else { return Next::Found(std::mem::take(&mut self.found)) };
-        // A table that refuses all of the first ones refuses the flow.
+        // If the table has rejected this many rows and accepted none, the problem is the flow, not the rows.
         let refuses_all = self.good.is_empty() && self.found.len() >= REFUSED_MAX;
         if refuses_all || self.probes >= PROBES_MAX {
             return Next::GiveUp(self.last_error.clone());
@@ -133,7 +133,7 @@ fn cut(part: Range<usize>, suspect: Option<usize>) -> Vec<Range<usize>> {
     pieces.into_iter().filter(|piece| !piece.is_empty()).collect()
 }
 
-/// Ranges in order, neighbours made one.
+/// Sorts the ranges and merges adjacent ones.
 fn joined(mut rows: Vec<Range<usize>>) -> Vec<Range<usize>> {
     rows.sort_by_key(|range| range.start);
     let mut out: Vec<Range<usize>> = Vec::with_capacity(rows.len());
@@ -146,7 +146,7 @@ fn joined(mut rows: Vec<Range<usize>>) -> Vec<Range<usize>> {
     out
 }
 
-/// All rows of a batch but the refused ones.
+/// Returns the ranges that cover all rows of a batch except the rejected ones.
 pub(super) fn all_but(rows: usize, refused: &[RefusedRow]) -> Vec<Range<usize>> {
     let mut bad: Vec<usize> = refused.iter().map(|r| r.row).collect();
     bad.sort_unstable();
@@ -161,7 +161,8 @@ mod tests {
 
     use super::*;
 
-    /// Runs a hunt against a judge; returns the bad rows and the number of tries.
+    /// Runs a search in which `judge` decides whether a set of rows passes. Returns the outcome and the number of
+    /// probes.
     fn run(rows: usize, judge: impl Fn(&[usize]) -> bool, named: impl Fn(&[usize]) -> Option<usize>) -> (Next, u32) {
         let all: Vec<usize> = (0..rows).collect();
         let mut bisection = Bisection::start(std::iter::once(0..rows).collect(), "bad", named(&all));

@@ -1,4 +1,4 @@
-//! How an entry leaves the machine: answered, or because its permit has ended.
+//! Removes entries from the committer, either with a result or because their permit has expired.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -19,7 +19,11 @@ impl<P: Payload> Committer<P> {
         if ended.is_empty() {
             return;
         }
-        let reason = Reason::new(Code::LeaseDoubtful, "the session's validity ended before the sink had answered");
+        let reason = Reason::new(
+            Code::LeaseDoubtful,
+            "the node's session lease could not be confirmed in time; the write was abandoned before the sink \
+             responded",
+        );
         let late = |entry: &Entry<P>| ended.contains(&entry.what.ticket);
         for entry in self.take_waiting(late) {
             self.reply(entry, Written::Failed(reason.clone()), out);
@@ -41,12 +45,12 @@ impl<P: Payload> Committer<P> {
             let gone: VecDeque<Entry<P>> = gone;
             waiting.extend(gone.iter().map(|entry| entry.what.ticket));
         }
-        // The map has no order of its own, and the same run must be told the same way twice.
+        // The map's iteration order is random. Sort, so that the same inputs always produce the same effects.
         waiting.sort_unstable();
         out.extend(waiting.into_iter().map(|ticket| Effect::Reply(ticket, Written::Failed(reason.clone()))));
     }
 
-    /// Takes entries out of every place where they wait for a writer.
+    /// Removes and returns the entries that match `which` from every queue in which they wait for a writer.
     pub(super) fn take_waiting(&mut self, which: impl Fn(&Entry<P>) -> bool) -> Group<P> {
         let mut taken = Vec::new();
         let (gone, left): (VecDeque<_>, VecDeque<_>) = std::mem::take(&mut self.ready).into_iter().partition(&which);
@@ -95,8 +99,8 @@ impl<P: Payload> Committer<P> {
     }
 }
 
-/// What a transaction must not outlive: the sessions of its strict members. Read anew each time,
-/// because sessions are renewed, and lost, while it is under way.
+/// The deadlines of a transaction: the session validity of each strict flow in it. They are read again on every check,
+/// because a session can be renewed or lost while the transaction runs.
 #[derive(Clone, Debug, Default)]
 pub struct Deadlines(Vec<Validity>);
 
@@ -107,7 +111,7 @@ impl Deadlines {
         }
     }
 
-    /// The first end, as known now; none if no member is strict.
+    /// Returns the earliest deadline as currently known, or `None` if the transaction has no strict flow.
     pub fn first(&self) -> Option<Moment> {
         self.0.iter().map(Validity::get).min()
     }

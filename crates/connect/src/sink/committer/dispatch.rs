@@ -1,4 +1,4 @@
-//! Who goes next, and with whom.
+//! Chooses the entries for the next batch and assigns the batch to a writer.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ impl<P: Payload> Committer<P> {
             let Some((entries, suspect)) = self.next_group(now) else { return };
             let round = Round { now, writer, suspect };
             match entries.first() {
-                // An interrupted hunt goes on where it stopped.
+                // An interrupted bisection resumes where it stopped.
                 Some(entry) if entry.bisection.is_some() && !entry.doubtful => {
                     entries.into_iter().for_each(|entry| self.go_on_hunting(round, entry, out));
                 }
@@ -33,7 +33,8 @@ impl<P: Payload> Committer<P> {
         }
     }
 
-    /// Suspects never take the last writer from the fresh ones: one bad flow must not stop others.
+    /// Picks the next group to write, and returns whether it is a suspect group. Suspects never occupy all writers
+    /// (with a single writer they alternate with new entries), so that one bad flow cannot stall the others.
     fn next_group(&mut self, now: Moment) -> Option<(Group<P>, bool)> {
         let allowed = (self.writers.len() - 1).max(1);
         let running = self.open.values().filter(|open| open.suspect).count();
@@ -67,7 +68,7 @@ impl<P: Payload> Committer<P> {
             rows += entry.what.load.rows();
             bytes += entry.what.load.weight();
             let fits = rows <= self.rows_max && bytes <= BYTES_MAX && entries.len() < FLOWS_MAX;
-            // One flow alone may be above the limits; its window bounds it.
+            // A single flow's batch may exceed the limits. The flow's window bounds its size.
             if !fits && !entries.is_empty() {
                 break;
             }
@@ -93,7 +94,7 @@ impl<P: Payload> Committer<P> {
         self.open(round, entries, WorkState::Committing(nonce), Work::Commit { nonce, members, until }, out);
     }
 
-    /// Learns from a batch how many rows the sink takes in good time.
+    /// Adjusts the row limit from the duration of a batch, so that a transaction takes about `TARGET_COMMIT_DURATION`.
     pub(super) fn adapt(&mut self, rows: usize, took: Duration) {
         if took > 2 * IN_GOOD_TIME {
             let fitting = rows as u128 * IN_GOOD_TIME.as_millis() / took.as_millis();

@@ -1,4 +1,4 @@
-//! One submission on its way through the machine: what it is, and what is known about it.
+//! A submitted batch and the state that the committer tracks for it.
 
 use std::{collections::BTreeSet, ops::Range, sync::Arc};
 
@@ -16,57 +16,57 @@ use super::{
 };
 use crate::sink::Written;
 
-/// What a flow wants durable; the machine only counts and weighs it.
+/// The contents of a batch that a flow wants to make durable. The committer needs only its counts and its size.
 pub trait Payload: Send + Sync + 'static {
-    /// Rows for the user's table.
+    /// Returns the number of rows for the user's table.
     fn rows(&self) -> usize;
-    /// Records kept aside already.
+    /// Returns the number of records that were already rejected before the batch reached the sink.
     fn rejected(&self) -> usize;
-    /// Bytes, roughly.
+    /// Returns the approximate size in bytes.
     fn weight(&self) -> usize;
-    /// Rows that are known not to fit their columns; they are kept aside as if the sink had refused them.
+    /// Returns the rows that are known not to fit their columns. They are treated as if the sink had rejected them.
     fn unfit(&self) -> &[RefusedRow] {
         &[]
     }
-    /// How many rows of the flow were refused before this batch since the last one that was stored.
+    /// Returns how many consecutive rows of the flow were rejected before this batch, counted from the last stored row.
     fn refused_before(&self) -> u32 {
         0
     }
 }
 
-/// One flow's batch, as its write handed it in.
+/// One flow's batch, as submitted by a call to `write`.
 #[derive(Debug)]
 pub struct Submission<P> {
-    /// To be named in the reply.
+    /// Identifies this submission in the reply.
     pub ticket: Ticket,
-    /// Which flow.
+    /// The flow that the batch belongs to.
     pub flow: FlowId,
-    /// Under which token.
+    /// The fencing token that the batch is written under.
     pub token: Token,
-    /// Which process.
+    /// The process that writes the batch.
     pub holder: Holder,
-    /// The batch's number; the fence row must be at one less.
+    /// The batch's sequence number. The fence row must hold `seq - 1`.
     pub seq: u64,
-    /// Which table and columns.
+    /// The table and columns to write to.
     pub target: Target,
-    /// What a strict flow's write must not outlive.
+    /// For a strict flow, the session validity that the write must not outlive.
     pub until: Option<Validity>,
     /// The rows.
     pub load: Arc<P>,
 }
 
-/// One flow's part in a piece of work.
+/// One flow's share of a transaction or probe.
 #[derive(Debug)]
 pub struct Member<P> {
-    /// Whose and what.
+    /// The flow's submission.
     pub what: Arc<Submission<P>>,
-    /// Which of its rows, in order.
+    /// The ranges of rows to write, in order.
     pub rows: Vec<Range<usize>>,
-    /// Rows to be kept aside instead, with the sink's own words.
+    /// The rows to store as rejected records instead, each with the sink's error message.
     pub aside: Vec<RefusedRow>,
 }
 
-/// What all steps of one answer share.
+/// The context shared by all steps that handle one writer result.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Round {
     pub(super) now: Moment,
@@ -77,33 +77,33 @@ pub(super) struct Round {
 #[derive(Debug)]
 pub(super) struct Entry<P> {
     pub(super) what: Arc<Submission<P>>,
-    /// When it came.
+    /// The time at which the batch was submitted.
     pub(super) since: Moment,
-    /// Every attempt that may have been committed, and how many rows it kept aside.
+    /// The nonce of every attempt that may have committed, with the number of rows that the attempt rejected.
     sent: Vec<(Nonce, u64)>,
-    /// True while an attempt has no answer and nobody has seen what became of it.
+    /// Whether an attempt to commit got no response and its outcome is still unknown.
     pub(super) doubtful: bool,
-    /// Since when something is in its table's way.
+    /// The time of the first transient error, such as a lock on the entry's table.
     pub(super) troubled: Option<Moment>,
     tries: u32,
     pub(super) bisection: Option<Bisection>,
     aside: Vec<RefusedRow>,
 }
 
-/// So many rows in a row may be kept aside before a flow stops: a table that refuses all of them refuses the
-/// flow, not the rows, and to go on would lose what the feed does not send again.
+/// Maximum number of consecutive rejected rows before the flow fails. If a table rejects every row, the problem is the
+/// flow and not the rows, and continuing would lose data that the feed does not send again.
 pub const REFUSED_MAX: usize = 100;
 
-/// True if a batch with these rows must not be committed, after so many refused ones without a stored one
-/// in between.
+/// Returns whether a batch must not be committed because it stores no row and brings the number of consecutive rejected
+/// rows to the limit. `before` is that number before the batch.
 pub fn too_many(before: u32, accepted: usize, refused: usize) -> bool {
     accepted == 0 && refused > 0 && before as usize + refused >= REFUSED_MAX
 }
 
-/// What a flow is told that was stopped by [`too_many`].
+/// Builds the reason for a flow that failed because of [`too_many_rejected`].
 pub fn refuses_all(target: &str, refused: usize, error: &str) -> Reason {
-    let remedy = "the flow does not go past them; mend the table or the flow's columns";
-    let detail = format!("{target} refuses record after record, {refused} by now; the last error: {error}; {remedy}");
+    let remedy = "the flow will not skip these records; fix the table or the flow's columns";
+    let detail = format!("{target} has rejected {refused} consecutive records; last error: {error}; {remedy}");
     Reason::new(Code::SinkRefuses, detail)
 }
 
@@ -122,7 +122,8 @@ impl<P: Payload> Entry<P> {
         }
     }
 
-    /// True if the batch must not be committed: it would only move the position past rows that nobody stores.
+    /// Returns whether the batch must not be committed, because it would only advance the position past rows that are
+    /// not stored.
     pub(super) fn is_refused_too_often(&self) -> bool {
         let refused = self.aside.len();
         too_many(self.what.load.refused_before(), self.what.load.rows() - refused, refused)
@@ -144,7 +145,7 @@ impl<P: Payload> Entry<P> {
         self.tries
     }
 
-    /// Attempts with a definite "no" need not be remembered; those in doubt must be.
+    /// Records a new attempt. Earlier attempts that definitely failed are forgotten, but unconfirmed ones must be kept.
     pub(super) fn sent_under(&mut self, nonce: Nonce) {
         if !self.doubtful {
             self.sent.clear();
@@ -172,7 +173,8 @@ impl<P: Payload> Entry<P> {
         self.aside.sort_by_key(|refused| refused.row);
     }
 
-    /// Durable under that attempt.
+    /// Returns the result for a batch that the attempt with `nonce` committed. `by_writer` is the number of rows that
+    /// the writer itself rejected.
     pub(super) fn settled(&self, nonce: Nonce, by_writer: u64) -> Written {
         let aside = self.sent.iter().find(|(sent, _)| *sent == nonce).map_or(0, |(_, aside)| *aside) + by_writer;
         Written::Settled {
@@ -186,7 +188,7 @@ impl<P: Payload> Entry<P> {
         Some(self.settled(*nonce, 0))
     }
 
-    /// True if the fence row is as it must be before this batch.
+    /// Returns whether the fence row has the token, holder and sequence number that must precede this batch.
     pub(super) fn expects(&self, stored: StoredFence) -> bool {
         (stored.token, stored.holder, stored.seq.saturating_add(1))
             == (self.what.token, self.what.holder, self.what.seq)
@@ -198,7 +200,7 @@ impl<P: Payload> Entry<P> {
             None => Written::Failed(Reason::new(
                 Code::SinkRefuses,
                 format!(
-                    "the fence row of {} is gone from tenure_flow_fence; the next claim makes a new one",
+                    "the fence row of flow {} is missing from tenure_flow_fence; the next claim recreates it",
                     self.what.flow
                 ),
             )),

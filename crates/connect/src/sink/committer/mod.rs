@@ -1,23 +1,24 @@
-//! The group committer: a pure machine that decides who is in a batch, what an answer means, what
-//! is repeated, and how a batch is taken apart when the sink refuses it. It knows no SQL, no clock
-//! and no runtime; a shell (`group`) carries its effects to the writers and brings their
-//! answers back.
+//! The group committer: a pure state machine that combines the batches of many flows into one transaction. It decides
+//! which flows are in a transaction, interprets the result, retries, and splits a batch that the sink rejects. It has
+//! no SQL, clock or runtime. A task (`committer_task`) passes its effects to the writers and feeds their results back.
 //!
 //! ```text
-//!   Submit --> ready --.                      .--> Done ----------> Settled
-//!              suspects -> open batch (1 per  |--> Fenced --------> Fenced; the others again
-//!              later ---'  writer, one entry  |--> Refused -------> halves, then rows (hunt)
-//!                          per flow)          |--> Unfit ---------> Failed for that table
-//!                                             |--> Held ----------> later; the others again
-//!                                             |--> Again ---------> later, while patience lasts
-//!                                             '--> Ambiguous -----> Look: is our nonce there?
+//!   Submit --> ready --.                      .--> Done ----------> Committed
+//!              suspects -> open batch (1 per  |--> Fenced --------> Fenced; retry the others
+//!              later ---'  writer, one entry  |--> Rejected ------> bisect by flow, then by row
+//!                          per flow)          |--> TableUnusable -> Failed for that table
+//!                                             |--> FenceLocked ---> later; retry the others
+//!                                             |--> Retry ---------> later, until the timeout
+//!                                             '--> Ambiguous -----> ReadFences: is our nonce there?
 //! ```
 //!
-//! Three rules carry the correctness. A flow has at most one entry in the machine's hands, so its
-//! sequence numbers cannot overtake each other. Every attempt to commit carries a fresh nonce that
-//! the sink stores in each flow's fence row, so a nonce seen there proves the whole attempt. And
-//! after an attempt without an answer nothing is concluded from a refusal before somebody looked:
-//! the "duplicate key" may be our own row.
+//! Correctness depends on three rules:
+//!
+//! - A flow has at most one active entry, so its batches cannot be reordered.
+//! - Every commit attempt has a new nonce, which the sink stores in each flow's fence row. Finding the nonce in any of
+//!   those rows proves that the whole attempt committed.
+//! - After an attempt that got no response, the fence rows are read before an error is acted on, because a "duplicate
+//!   key" error may be caused by our own row.
 
 mod answers;
 mod deadline;
@@ -47,216 +48,217 @@ pub use entry::{Member, Payload, REFUSED_MAX, Submission, refuses_all, too_many}
 
 use super::Written;
 
-/// Rows in one transaction. Twice this gains less than a tenth in throughput, and a transaction
-/// stays in the tens of milliseconds.
+/// Maximum number of rows in one transaction. Doubling it gains less than 10% in throughput, and at this size a
+/// transaction takes tens of milliseconds.
 pub const ROWS_MAX: usize = 20_000;
-/// Bytes in one transaction: what a writer holds in memory at once.
+/// Maximum number of bytes in one transaction, which is how much a writer holds in memory at once.
 pub const BYTES_MAX: usize = 8 * 1024 * 1024;
-/// Flows in one transaction: their fence rows are locked together, and a thousand updates take a
-/// few tens of milliseconds; a claim waits for them.
+/// Maximum number of flows in one transaction. Their fence rows are locked together, and a claim has to wait for those
+/// locks. A thousand updates take a few tens of milliseconds.
 pub const FLOWS_MAX: usize = 1_000;
-/// A writer that is free sends at once, but two batches of fresh rows start at least this far
-/// apart unless one is full: nobody sees five milliseconds, and the sink sees at most 200 commits
-/// a second from each hub however many flows trickle.
+/// Minimum time between the starts of two batches of new rows, unless a batch is full. Otherwise a free writer sends
+/// immediately. The delay is too short to notice, and it limits each hub to 200 commits per second however many
+/// low-traffic flows there are.
 pub const LINGER: Duration = Duration::from_millis(5);
-/// A transaction should not take longer: a slow sink gets fewer rows at once, so that something is stored all
-/// the time and a lost attempt costs little.
+/// Target duration of a transaction. A slow sink gets fewer rows per transaction, so that it makes steady progress and
+/// a failed attempt costs little.
 const IN_GOOD_TIME: Duration = Duration::from_secs(1);
-/// Fewer rows than this are never asked for: then the sink's way to its disk counts for more than they do.
+/// Lower bound for the adaptive row limit. Below this size, the sink's disk latency costs more than the rows do.
 const ROWS_MIN: usize = 100;
-/// How long a sink may be out of reach before its flows are told. Restarts of a database are
-/// shorter.
+/// How long to keep retrying an unavailable sink before its flows fail. A database restart is shorter than this.
 pub const PATIENCE: Duration = Duration::from_secs(5);
-/// The longest pause between two attempts at a sink that is out of reach.
+/// Maximum delay between two attempts to reach an unavailable sink.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// One submission, as the shell and the machine call it.
+/// Identifies one submission between the committer and the task that drives it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Ticket(pub u64);
 
-/// One order to a writer.
+/// Identifies one piece of work given to a writer.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct BatchId(pub u64);
 
-/// One attempt to commit, as the fence rows remember it.
+/// Identifies one commit attempt. It is stored in the fence rows.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Nonce(pub u64);
 
-/// What a table and its columns are called within one hub. Flows with the same target share a
-/// statement.
+/// The name of a table and its columns within one hub. Flows with the same target share a statement.
 pub type Target = Arc<str>;
 
 /// A fence row, as a writer read it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct StoredFence {
-    /// The greatest token claimed.
+    /// The greatest fencing token that has been claimed.
     pub token: Token,
-    /// Who claimed it.
+    /// The process that claimed the token.
     pub holder: Holder,
-    /// The number of the last durable batch.
+    /// The sequence number of the last durable batch.
     pub seq: u64,
-    /// The attempt that made it durable.
+    /// The nonce of the attempt that committed the last batch.
     pub nonce: Nonce,
 }
 
-/// What a writer is to do.
+/// A piece of work for a writer.
 #[derive(Debug)]
 pub enum Work<P> {
-    /// One transaction: the members' rows and rejected records, and their fence rows from `seq - 1`
-    /// to `seq` under `nonce`. All or nothing.
+    /// In one atomic transaction, write the members' rows and rejected records, and advance their fence rows from `seq
+    /// - 1` to `seq` under `nonce`.
     Commit {
-        /// Stored in each fence row.
+        /// The attempt's nonce, which is stored in each fence row.
         nonce: Nonce,
-        /// In flow-id order, each flow once.
+        /// The flows' batches, sorted by flow ID, at most one per flow.
         members: Vec<Member<P>>,
-        /// What it must not outlive; the writer answers [`Answer::Again`] if it gave up before.
+        /// The deadlines that the transaction must not outlive. A writer that gives up in time returns
+        /// [`WorkResult::Retry`].
         until: Deadlines,
     },
-    /// Try these rows of one flow and roll back, whatever happens. A writer may look at the fence first.
+    /// Try to insert these rows of one flow, and always roll back. The writer may check the fence first.
     Probe(Member<P>),
-    /// Read fence rows.
+    /// Read the fence rows of these flows.
     Look(Vec<FlowId>),
 }
 
-/// How a piece of work ended.
+/// The result of a piece of work.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Answer {
-    /// Committed; or, for a probe, the rows passed. A writer that can tell refused rows apart
-    /// within the transaction keeps them aside itself and gives their number per submission.
+    /// The transaction committed or, for a probe, the rows passed. A writer that can identify bad rows inside the
+    /// transaction rejects them itself and reports their number per submission.
     Done {
-        /// Rows kept aside by the writer.
+        /// The number of rows that the writer rejected, per submission.
         aside: Vec<(Ticket, u64)>,
     },
-    /// The rows that were asked for; flows without one are absent.
+    /// The requested fence rows. Flows that have no fence row are omitted.
     Looked(BTreeMap<FlowId, StoredFence>),
-    /// Nothing was committed: these flows' fence rows are not as the members expect (none: the row
-    /// is missing).
+    /// Nothing was committed, because these flows' fence rows do not have the expected values. `None` means that the
+    /// row is missing.
     Fenced(Vec<(FlowId, Option<StoredFence>)>),
-    /// Nothing was committed: these flows' fence rows are locked by somebody.
+    /// Nothing was committed, because another transaction has locked these flows' fence rows.
     Held {
-        /// Whose; may be none by the time somebody looked.
+        /// The flows whose fence rows are locked. May be empty if the locks were released before the writer checked.
         flows: Vec<FlowId>,
-        /// What to tell them when patience ends.
+        /// The reason to report to those flows if the retries time out.
         reason: Reason,
     },
-    /// Nothing was committed: the sink refuses some row.
+    /// Nothing was committed, because the sink rejected a row.
     Refused(RowRefusal),
-    /// Nothing was committed: a table cannot take anything (missing, no rights, wrong columns).
+    /// Nothing was committed, because a table accepts no rows at all: it is missing, privileges are missing, or its
+    /// columns are wrong.
     Unfit {
-        /// Which; none means every one of the batch.
+        /// The affected table, or `None` for every table in the batch.
         target: Option<Target>,
-        /// What to tell the flows.
+        /// The reason to report to the flows.
         reason: Reason,
     },
-    /// Nothing was committed, and it may go right later.
+    /// Nothing was committed, but a retry may succeed.
     Again {
-        /// The table in whose way something is; none means the sink as a whole.
+        /// The affected table, or `None` if the whole sink is affected.
         target: Option<Target>,
-        /// What to tell the flows when patience ends.
+        /// The reason to report to the flows if the retries time out.
         reason: Reason,
     },
-    /// It may have been committed.
+    /// The outcome is unknown: the transaction may have committed.
     Ambiguous(Reason),
 }
 
-/// A sink's refusal of some row.
+/// An error that the sink returned for some row of a batch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RowRefusal {
-    /// The sink's words.
+    /// The sink's error message.
     pub error: Box<str>,
     /// The table, if the sink named it.
     pub target: Option<Target>,
-    /// The row, if the sink named it. A hint: it speeds the search up and convicts nobody.
+    /// The row, if the sink named it. This is only a hint that speeds up the search; a row is never rejected on the
+    /// hint alone.
     pub row: Option<(Ticket, usize)>,
-    /// Who is at fault.
+    /// Whether the error is caused by the row or by the flow.
     pub fault: Fault,
 }
 
-/// Whose fault a refusal is.
+/// The cause of a rejection: a single row, or the flow as a whole.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fault {
-    /// A row's own: it is kept aside.
+    /// The row itself is bad, so it is stored as a rejected record.
     Row,
-    /// The flow's, or not known to be the row's: the flow fails, and nothing is kept aside or passed over.
+    /// The flow is the cause, or the cause is unknown. The flow fails, and no row is rejected or skipped.
     Flow,
 }
 
-/// What happened.
+/// An event for the committer to handle.
 #[derive(Debug)]
 pub enum Input<P> {
-    /// A flow wants its batch durable.
+    /// A flow submits a batch to be made durable.
     Submit(Submission<P>),
-    /// Nobody waits for that submission any more. What has not been sent is not sent; what has been
-    /// may land.
+    /// The caller no longer waits for this submission. It is dropped if it has not been sent yet; otherwise it may
+    /// still be committed.
     Withdraw(FlowId, Ticket),
-    /// A writer has ended its work.
+    /// A writer has finished its work.
     Answer(BatchId, Answer),
-    /// The moment that [`Committer::wake`] named has come.
+    /// The time returned by [`Committer::wake`] has been reached.
     Tick,
 }
 
-/// What the shell is to do.
+/// An action for the task that drives the committer.
 #[derive(Debug)]
 pub enum Effect<P> {
-    /// Hand the work to that writer, which is free.
+    /// Give the work to this writer, which is idle.
     Do {
-        /// To be named in the answer.
+        /// Identifies the work in the writer's result.
         batch: BatchId,
-        /// 0 to the number of writers - 1.
+        /// The writer's index, starting at 0.
         writer: usize,
-        /// The work.
+        /// The work to do.
         work: Work<P>,
     },
-    /// End that work as soon as possible, answer or not: a permit has ended.
+    /// Cancel the work as soon as possible, even if the sink has not responded, because a permit has expired.
     Cut {
-        /// Which work.
+        /// The work to cancel.
         batch: BatchId,
-        /// Whose.
+        /// The index of the writer that is doing the work.
         writer: usize,
     },
-    /// Tell the flow.
+    /// Report the result of a submission to its flow.
     Reply(Ticket, Written),
 }
 
-/// Entries that are tried together, apart from others.
+/// Entries that are tried together in one transaction, separately from other entries.
 type Group<P> = Vec<Entry<P>>;
 
-/// The machine.
+/// The group committer's state machine.
 #[derive(Debug)]
 pub struct Committer<P> {
     dice: Dice,
     writers: Vec<Option<BatchId>>,
     batches: u64,
     open: BTreeMap<BatchId, Open<P>>,
-    /// Fresh entries, oldest first, and their sums.
+    /// New entries, oldest first. The next two fields hold their total rows and bytes.
     ready: VecDeque<Entry<P>>,
     ready_rows: usize,
     ready_bytes: usize,
-    /// Groups that were refused, or whose table is in trouble: they go alone.
+    /// Groups that were rejected or whose table had an error. Each group is retried in its own transaction.
     suspects: VecDeque<Group<P>>,
     later: Vec<(Moment, Group<P>)>,
-    /// Flows with an entry in the machine's hands.
+    /// The flows that have an active entry.
     flows: HashMap<FlowId, Lane<P>>,
-    /// Active entries that nobody waits for any more.
+    /// Active entries whose caller has stopped waiting.
     withdrawn: HashSet<Ticket>,
-    /// Strict submissions, by what they must not outlive. A node has one session, so this is short.
+    /// The submissions of strict flows, grouped by session validity. A node has one session, so this list is short.
     ends: Vec<(Validity, BTreeSet<Ticket>)>,
     down: Option<Down>,
     last_fresh: Option<Moment>,
     last_was_suspect: bool,
-    /// How many rows the sink takes in good time; at most [`ROWS_MAX`].
+    /// The current row limit per transaction, adapted to the sink's speed. At most [`MAX_ROWS`].
     rows_max: usize,
 }
 
-/// What one flow wants.
+/// One flow's submissions: the active one and those queued behind it.
 #[derive(Debug)]
 struct Lane<P> {
     active: Ticket,
-    /// What it submitted meanwhile.
+    /// Submissions that arrived while another one was active.
     next: VecDeque<Entry<P>>,
 }
 
-/// An order that has no answer yet.
+/// Work that was given to a writer and has no result yet.
 #[derive(Debug)]
 struct Open<P> {
     writer: usize,
@@ -264,7 +266,8 @@ struct Open<P> {
     suspect: bool,
     stage: WorkState,
     since: Moment,
-    /// Flows that were told in the meantime; they are free when the answer comes.
+    /// Flows that already got a failure because their permit expired. Their next entry starts when the writer's result
+    /// arrives.
     told: Vec<FlowId>,
     cut: bool,
 }
@@ -273,11 +276,11 @@ struct Open<P> {
 enum WorkState {
     Committing(Nonce),
     Probing,
-    /// Looking; a refusal met before waits for what is seen.
+    /// Reading the fence rows. Holds the preceding error, if any, which is handled once the rows have been read.
     Looking(Option<Answer>),
 }
 
-/// The sink as a whole is out of reach.
+/// The retry state while the whole sink is unreachable.
 #[derive(Clone, Copy, Debug)]
 struct Down {
     since: Moment,
@@ -286,8 +289,8 @@ struct Down {
 }
 
 impl<P: Payload> Committer<P> {
-    /// A machine for that many writers (at least one). The dice make the nonces: their seed must
-    /// differ in every process.
+    /// Creates a committer for the given number of writers (at least one). `rng` generates the nonces, so its seed must
+    /// be different in every process.
     pub fn new(writers: usize, dice: Dice) -> Committer<P> {
         Committer {
             dice,
@@ -309,7 +312,7 @@ impl<P: Payload> Committer<P> {
         }
     }
 
-    /// Takes note of what happened and says what to do about it.
+    /// Handles one input and returns the effects to carry out.
     pub fn step(&mut self, now: Moment, input: Input<P>) -> Vec<Effect<P>> {
         let mut out = Vec::new();
         match input {
@@ -323,11 +326,13 @@ impl<P: Payload> Committer<P> {
         out
     }
 
-    /// When to come back with [`Input::Tick`] at the latest; none while only answers are awaited.
-    /// `now` is the moment of the last step and no later one: what was due by then has been done, or
-    /// waits for a writer, and what came due since would be left out.
+    /// Returns the latest time at which [`Input::Tick`] must be delivered, or `None` if the committer is only waiting
+    /// for results.
+    ///
+    /// `now` must be the time of the last step. Anything due by then has been done or is waiting for a writer, and a
+    /// later `now` would skip whatever has become due since.
     pub fn wake(&self, now: Moment) -> Option<Moment> {
-        // One that ended since the last step is due at once.
+        // A permit that has expired since the last step is due immediately.
         let soon = now.after(Duration::from_millis(1));
         let end = self.ends.iter().map(|(validity, _)| validity.get().max(soon)).min();
         let later = self.later.iter().map(|(moment, _)| *moment).filter(|moment| *moment > now).min();
@@ -360,7 +365,8 @@ impl<P: Payload> Committer<P> {
         }
     }
 
-    /// An active entry is only marked: it is left out when its turn comes.
+    /// Withdraws a submission. A queued entry is removed. An active entry is only marked, and is dropped when its turn
+    /// comes.
     fn withdraw(&mut self, flow: &FlowId, ticket: Ticket) {
         let Some(lane) = self.flows.get_mut(flow) else { return };
         lane.next.retain(|entry| entry.what.ticket != ticket);
@@ -391,7 +397,7 @@ impl<P: Payload> Committer<P> {
     }
 }
 
-/// At once, then 100 ms, doubling.
+/// Returns the retry delay: zero at first, then 100 ms, doubling up to `MAX_BACKOFF`.
 fn pause(tries: u32) -> Duration {
     match tries {
         0 => Duration::ZERO,

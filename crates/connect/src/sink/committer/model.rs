@@ -1,5 +1,6 @@
-//! The machine against a small model of a sink that loses answers, keeps zombies, refuses rows and
-//! is taken over: whatever happens, what the flows were told is what the sink holds.
+//! Property test of the committer against a small model of a sink that loses responses, leaves transactions open,
+//! rejects rows, and is claimed by other holders. The results reported to the flows must always match the sink's
+//! contents.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,7 +15,7 @@ use super::{transcripts::Rows, *};
 const US: Holder = Holder(1);
 const THEM: Holder = Holder(2);
 
-/// What goes wrong with one piece of work.
+/// The fault, if any, that is injected into one piece of work.
 #[derive(Clone, Copy, Debug)]
 enum Mishap {
     Honest {
@@ -22,7 +23,7 @@ enum Mishap {
     },
     LostBefore,
     LostAfter,
-    /// No answer, and the transaction stays open on the server.
+    /// There is no response, and the transaction stays open on the server.
     Zombie,
     Unreachable,
     InTheWay,
@@ -47,7 +48,7 @@ struct Sink {
     zombies: Vec<(Nonce, Vec<Part>)>,
 }
 
-/// A member without its lifetime in the machine.
+/// An owned copy of a `Member`, which can outlive its entry in the committer.
 #[derive(Clone, Debug)]
 struct Part {
     key: Key,
@@ -71,7 +72,7 @@ impl Part {
     }
 }
 
-/// Which rows the table refuses, whichever writer asks.
+/// Returns whether the table rejects this row. The result is the same for every writer.
 fn is_bad(key: &Key, row: usize) -> bool {
     let seed = key.0.as_str().bytes().map(u64::from).sum::<u64>() * 31 + key.1 * 7 + row as u64;
     seed.is_multiple_of(11)
@@ -83,7 +84,7 @@ impl Sink {
         self.fences.get(flow).copied().unwrap_or(fresh)
     }
 
-    /// What the table says about the data alone: the key (flow, seq, row) is unique.
+    /// Returns the first row that the table rejects, ignoring fences. The key (flow, seq, row) is unique.
     fn refuses(&self, parts: &[Part]) -> Option<(Ticket, usize)> {
         let bad = |part: &Part, row: &usize| {
             is_bad(&part.key, *row) || self.rows.get(&part.key).is_some_and(|there| there.contains(row))
@@ -110,7 +111,8 @@ impl Sink {
         Ok(())
     }
 
-    /// A transaction that wants the same rows or fences waits until the zombie has ended, one way or the other.
+    /// Ends the open (zombie) transactions of these flows. In a real database, a transaction that needs the same rows
+    /// or fences waits until the zombie commits or rolls back.
     fn end_zombies_of(&mut self, parts: &[Part], commits: bool) {
         let flows: BTreeSet<&FlowId> = parts.iter().map(|part| &part.key.0).collect();
         let (mine, others): (Vec<_>, Vec<_>) = std::mem::take(&mut self.zombies)
@@ -119,7 +121,7 @@ impl Sink {
         self.zombies = others;
         for (nonce, held) in mine {
             if commits {
-                // Its fences may have moved on; then it fails like anybody.
+                // The zombie's fences may have advanced, in which case it fails like any other transaction.
                 let _fenced = self.commit(nonce, &held);
             }
         }
@@ -174,7 +176,8 @@ fn refusal(row: (Ticket, usize), luck: Mishap) -> Answer {
     })
 }
 
-/// The flows' side: one write under way per flow, a new claim after each failure.
+/// The committer, the model sink and the flows. Each flow has at most one write in flight, and claims again after every
+/// failure.
 struct World {
     machine: Committer<Rows>,
     sink: Sink,
@@ -228,7 +231,7 @@ impl World {
             return;
         }
         let token = *self.tokens.entry(flow.clone()).or_insert(Token::first(1, 1));
-        // What the last claim or write told.
+        // A real flow knows this sequence number from its last claim or write.
         let seq = self.sink.stored(&flow).seq + 1;
         let ticket = Ticket(self.tickets);
         self.tickets += 1;
@@ -250,7 +253,7 @@ impl World {
                 Effect::Do { batch, work, .. } => {
                     self.open.insert(batch, work);
                 }
-                Effect::Cut { .. } => panic!("no permit here has an end"),
+                Effect::Cut { .. } => panic!("permits never expire in this test"),
                 Effect::Reply(ticket, written) => self.told(ticket, written),
             }
         }
@@ -263,7 +266,7 @@ impl World {
     }
 
     fn told(&mut self, ticket: Ticket, written: Written) {
-        let (key, rows) = self.waiting.remove(&ticket).expect("each write is answered once");
+        let (key, rows) = self.waiting.remove(&ticket).expect("each write gets exactly one result");
         let there = self.sink.rows.get(&key).cloned().unwrap_or_default();
         let aside = self.sink.aside.get(&key).cloned().unwrap_or_default();
         let (bad, good): (BTreeSet<usize>, BTreeSet<usize>) = (0..rows).partition(|row| is_bad(&key, *row));
@@ -273,14 +276,14 @@ impl World {
                 assert_eq!((rows, rejected), (good.len() as u64, bad.len() as u64));
             }
             Written::Fenced { .. } => {
-                assert!(there.is_empty() && aside.is_empty(), "{key:?} was told fenced and is there");
+                assert!(there.is_empty() && aside.is_empty(), "{key:?} was reported as fenced, but is in the sink");
                 self.fenced.insert(key.0, key.1);
             }
             Written::Failed(_) => self.claim(key.0),
         }
     }
 
-    /// A failed flow starts again: attempt + 1, claimed.
+    /// Restarts a failed flow by claiming the fence with the next attempt number.
     fn claim(&mut self, flow: FlowId) {
         let at = self.sink.stored(&flow);
         let token = self.tokens[&flow].next_attempt();
@@ -292,13 +295,13 @@ impl World {
         }
     }
 
-    /// Nothing goes wrong any more: everybody is answered, and soon.
+    /// Runs without faults until every write has a result, which must take a bounded number of steps.
     fn peace(&mut self) {
         for turn in 0.. {
             if self.waiting.is_empty() {
                 break;
             }
-            assert!(turn < 20_000, "{:?} is never answered", self.waiting);
+            assert!(turn < 20_000, "{:?} never got a result", self.waiting);
             if self.open.is_empty() {
                 self.act(Act::Pass { ms: 50 });
             } else {

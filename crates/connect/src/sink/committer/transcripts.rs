@@ -1,4 +1,4 @@
-//! What the machine does, told as conversations: each step's effects, one line each.
+//! Transcript tests of the committer. Each step's effects are rendered as text, one line per effect.
 
 use std::sync::Arc;
 
@@ -6,7 +6,7 @@ use tenure_core::flow::reason::Code;
 
 use super::*;
 
-/// A load that only has numbers.
+/// A payload that has only a row count.
 #[derive(Debug)]
 pub(super) struct Rows(pub(super) usize);
 
@@ -28,7 +28,7 @@ fn token() -> Token {
     Token::first(1, 1)
 }
 
-/// The machine, its clock, and a reader's names for its numbers.
+/// A committer with a fake clock, and readable names for its tickets and nonces.
 struct Scenario {
     machine: Committer<Rows>,
     now: Moment,
@@ -46,8 +46,8 @@ impl Scenario {
         }
     }
 
-    /// The only writer was busy while these flows' rows gathered (target, flow, rows): they have
-    /// just gone out together, as batch 2.
+    /// Builds a scenario in which `loads` (target, flow, rows) were queued while the only writer was busy, and have
+    /// just been sent together as batch 2.
     fn gathered(loads: &[(&str, &str, usize)]) -> Scenario {
         let mut s = Scenario::new(1);
         s.submit("x", 1);
@@ -114,11 +114,11 @@ impl Scenario {
     fn tell(&mut self, effect: Effect<Rows>) -> String {
         match effect {
             Effect::Do { batch, writer, work } => format!("writer {writer}: {} {}", batch.0, self.tell_work(work)),
-            Effect::Cut { batch, writer } => format!("writer {writer}: cut {}", batch.0),
+            Effect::Cut { batch, writer } => format!("writer {writer}: cancel {}", batch.0),
             Effect::Reply(ticket, written) => {
                 let told = match written {
-                    Written::Settled { rows, rejected: 0 } => format!("{rows} settled"),
-                    Written::Settled { rows, rejected } => format!("{rows} settled, {rejected} aside"),
+                    Written::Settled { rows, rejected: 0 } => format!("{rows} committed"),
+                    Written::Settled { rows, rejected } => format!("{rows} committed, {rejected} rejected"),
                     Written::Fenced { by } => format!("fenced by {by}"),
                     Written::Failed(reason) => format!("failed: {reason}"),
                 };
@@ -137,7 +137,7 @@ impl Scenario {
             Work::Probe(tried) => format!("tries {}", member(&tried)),
             Work::Look(flows) => {
                 let flows: Vec<&str> = flows.iter().map(FlowId::as_str).collect();
-                format!("looks at {}", flows.join(" "))
+                format!("reads fences of {}", flows.join(" "))
             }
         }
     }
@@ -173,8 +173,8 @@ fn an_idle_writer_sends_at_once_and_while_all_are_busy_the_next_batch_gathers() 
     assert_eq!(s.submit("c", 1), NOTHING);
     assert_eq!(s.submit("a", 2), NOTHING);
     assert_eq!(s.after(7), NOTHING);
-    assert_eq!(s.done(1), ["b: 3 settled", "writer 0: 2 commits a[0..2] c[0..1] as n2"]);
-    assert_eq!(s.done(2), ["a: 2 settled", "c: 1 settled"]);
+    assert_eq!(s.done(1), ["b: 3 committed", "writer 0: 2 commits a[0..2] c[0..1] as n2"]);
+    assert_eq!(s.done(2), ["a: 2 committed", "c: 1 committed"]);
 }
 
 #[test]
@@ -193,7 +193,7 @@ fn a_flow_is_in_at_most_one_open_batch() {
     assert_eq!(s.submit("a", 1), ["writer 0: 1 commits a[0..1] as n1"]);
     assert_eq!(s.submit("a", 2), NOTHING);
     assert_eq!(s.after(50), NOTHING);
-    assert_eq!(s.done(1), ["a: 1 settled", "writer 0: 2 commits a[0..2] as n2"]);
+    assert_eq!(s.done(1), ["a: 1 committed", "writer 0: 2 commits a[0..2] as n2"]);
 }
 
 #[test]
@@ -203,7 +203,7 @@ fn a_fenced_flow_is_dropped_out_and_the_others_go_again() {
     s.submit("a", 1);
     s.submit("b", 1);
     s.after(5);
-    assert_eq!(s.done(1), ["x: 1 settled", "writer 0: 2 commits a[0..1] b[0..1] as n2"]);
+    assert_eq!(s.done(1), ["x: 1 committed", "writer 0: 2 commits a[0..1] b[0..1] as n2"]);
     let newer = Token::first(1, 9);
     let fenced = Answer::Fenced(vec![(flow("a"), Some(stored(newer, 8, Nonce(1))))]);
     assert_eq!(s.answer(2, fenced), ["a: fenced by 1.9.0", "writer 0: 3 commits b[0..1] as n3"]);
@@ -229,22 +229,22 @@ fn a_clone_with_the_same_token_and_a_stale_sequence_is_fenced() {
 #[test]
 fn a_commit_without_an_answer_is_looked_for_and_found() {
     let mut s = Scenario::gathered(&[("t", "a", 2), ("t", "b", 1)]);
-    assert_eq!(s.answer(2, Answer::Ambiguous(lost())), ["writer 0: 3 looks at a b"]);
-    // The row of `a` carries the attempt's nonce; that of `b` has moved on since.
+    assert_eq!(s.answer(2, Answer::Ambiguous(lost())), ["writer 0: 3 reads fences of a b"]);
+    // The fence row of `a` has the attempt's nonce. The row of `b` has changed since.
     let seen = looked(&[("a", stored(token(), 5, s.nonce(2))), ("b", stored(Token::first(1, 4), 9, Nonce(3)))]);
-    assert_eq!(s.answer(3, seen), ["a: 2 settled", "b: 1 settled"]);
+    assert_eq!(s.answer(3, seen), ["a: 2 committed", "b: 1 committed"]);
 }
 
 #[test]
 fn a_commit_that_did_not_happen_is_repeated_and_its_zombie_is_recognised() {
     let mut s = Scenario::new(1);
     s.submit("a", 2);
-    assert_eq!(s.answer(1, Answer::Ambiguous(lost())), ["writer 0: 2 looks at a"]);
+    assert_eq!(s.answer(1, Answer::Ambiguous(lost())), ["writer 0: 2 reads fences of a"]);
     let before = stored(token(), 4, Nonce(3));
     assert_eq!(s.answer(2, looked(&[("a", before)])), ["writer 0: 3 commits a[0..2] as n2"]);
-    // Between the look and the repetition the first attempt's transaction ended after all.
+    // The first attempt's transaction committed after all, between the fence query and the retry.
     let fenced = Answer::Fenced(vec![(flow("a"), Some(stored(token(), 5, s.nonce(1))))]);
-    assert_eq!(s.answer(3, fenced), ["a: 2 settled"]);
+    assert_eq!(s.answer(3, fenced), ["a: 2 committed"]);
 }
 
 #[test]
@@ -253,9 +253,9 @@ fn a_refusal_after_an_unanswered_commit_means_nothing_before_somebody_looked() {
     s.submit("a", 2);
     s.answer(1, Answer::Ambiguous(lost()));
     s.answer(2, looked(&[("a", stored(token(), 4, Nonce(3)))]));
-    // "Duplicate key": our own rows, committed by the first attempt in the meantime.
-    assert_eq!(s.refused(3), ["writer 0: 4 looks at a"]);
-    assert_eq!(s.answer(4, looked(&[("a", stored(token(), 5, s.nonce(1)))])), ["a: 2 settled"]);
+    // The "duplicate key" error is caused by our own rows, which the first attempt has committed in the meantime.
+    assert_eq!(s.refused(3), ["writer 0: 4 reads fences of a"]);
+    assert_eq!(s.answer(4, looked(&[("a", stored(token(), 5, s.nonce(1)))])), ["a: 2 committed"]);
 }
 
 #[test]
@@ -263,12 +263,12 @@ fn a_refusal_is_forgotten_when_the_look_took_somebody_out_of_the_batch() {
     let mut s = Scenario::new(1);
     s.submit("a", 1);
     s.submit("b", 1);
-    assert_eq!(s.answer(1, Answer::Ambiguous(lost())), ["writer 0: 2 looks at a b"]);
+    assert_eq!(s.answer(1, Answer::Ambiguous(lost())), ["writer 0: 2 reads fences of a b"]);
     let before = stored(token(), 4, Nonce(3));
     assert_eq!(s.answer(2, looked(&[("a", before), ("b", before)])), ["writer 0: 3 commits a[0..1] b[0..1] as n2"]);
-    assert_eq!(s.refused(3), ["writer 0: 4 looks at a b"]);
+    assert_eq!(s.refused(3), ["writer 0: 4 reads fences of a b"]);
     let seen = looked(&[("a", stored(token(), 5, s.nonce(1))), ("b", before)]);
-    assert_eq!(s.answer(4, seen), ["a: 1 settled", "writer 0: 5 commits b[0..1] as n3"], "b is not to blame");
+    assert_eq!(s.answer(4, seen), ["a: 1 committed", "writer 0: 5 commits b[0..1] as n3"], "b is not to blame");
 }
 
 #[test]
@@ -281,15 +281,15 @@ fn a_bad_row_is_found_by_flow_and_then_by_row_and_only_it_is_kept_aside() {
     s.after(5);
     assert_eq!(s.done(1).last().unwrap(), "writer 0: 2 commits a[0..4] b[0..4] c[0..4] d[0..4] as n2");
     assert_eq!(s.refused(2), ["writer 0: 3 commits a[0..4] b[0..4] as n3"]);
-    assert_eq!(s.done(3), ["a: 4 settled", "b: 4 settled", "writer 0: 4 commits c[0..4] d[0..4] as n4"]);
+    assert_eq!(s.done(3), ["a: 4 committed", "b: 4 committed", "writer 0: 4 commits c[0..4] d[0..4] as n4"]);
     assert_eq!(s.refused(4), ["writer 0: 5 commits c[0..4] as n5"]);
     assert_eq!(s.refused(5), ["writer 0: 6 tries c[0..2]"]);
     assert_eq!(s.done(6), ["writer 0: 7 tries c[0..4]"]);
     assert_eq!(s.refused(7), ["writer 0: 8 tries c[0..3]"]);
     assert_eq!(s.refused(8), ["writer 0: 9 tries c[0..2,3..4]"]);
     assert_eq!(s.done(9), ["writer 0: 10 commits c[0..2,3..4] as n6"]);
-    assert_eq!(s.done(10), ["c: 3 settled, 1 aside", "writer 0: 11 commits d[0..4] as n7"]);
-    assert_eq!(s.done(11), ["d: 4 settled"]);
+    assert_eq!(s.done(10), ["c: 3 committed, 1 rejected", "writer 0: 11 commits d[0..4] as n7"]);
+    assert_eq!(s.done(11), ["d: 4 committed"]);
 }
 
 #[test]
@@ -308,7 +308,7 @@ fn where_the_sink_names_the_table_and_the_row_the_search_is_short() {
     assert_eq!(s.done(4), ["writer 0: 5 tries b[0..51]"]);
     assert_eq!(s.answer(5, named(50)), ["writer 0: 6 tries b[0..50,51..100]"]);
     assert_eq!(s.done(6), ["writer 0: 7 commits b[0..50,51..100] as n4"]);
-    assert_eq!(s.done(7)[..1], ["b: 99 settled, 1 aside"]);
+    assert_eq!(s.done(7)[..1], ["b: 99 committed, 1 rejected"]);
 }
 
 #[test]
@@ -318,7 +318,7 @@ fn suspects_never_take_the_last_writer() {
     assert_eq!(s.refused(1), ["writer 0: 2 tries a[0..2]"]);
     s.after(5);
     assert_eq!(s.submit("b", 4), ["writer 1: 3 commits b[0..4] as n2"]);
-    assert_eq!(s.refused(3), ["writer 1: 4 tries b[0..2]"], "a hunt that has begun goes on");
+    assert_eq!(s.refused(3), ["writer 1: 4 tries b[0..2]"], "a bisection that has started continues");
     assert_eq!(s.done(4), ["writer 1: 5 tries b[0..4]"]);
     let again = Answer::Again { target: Some("t".into()), reason: lost() };
     assert_eq!(s.answer(5, again), NOTHING);
@@ -340,7 +340,7 @@ fn a_locked_table_delays_its_own_flows_only() {
     let locked = Answer::Again { target: Some("t".into()), reason: Reason::new(Code::SinkRefuses, "t is locked") };
     assert_eq!(s.answer(2, locked.clone()), NOTHING);
     assert_eq!(s.after(5), ["writer 0: 3 commits b[0..9] as n3"]);
-    assert_eq!(s.done(3), ["b: 9 settled"]);
+    assert_eq!(s.done(3), ["b: 9 committed"]);
     assert_eq!(s.after(100), ["writer 0: 4 commits a[0..9] as n4"]);
     s.now = s.now.after(PATIENCE);
     assert_eq!(s.answer(4, locked), ["a: failed: sink_refuses: t is locked"]);
@@ -355,7 +355,7 @@ fn a_flow_whose_fence_somebody_holds_waits_apart_and_the_others_go_again_at_once
     s.after(5);
     let held = || Answer::Held { flows: vec![flow("a")], reason: Reason::new(Code::SinkRefuses, "a is held") };
     assert_eq!(s.answer(2, held()), ["writer 1: 3 commits b[0..1] as n3"]);
-    assert_eq!(s.done(3), ["b: 1 settled"]);
+    assert_eq!(s.done(3), ["b: 1 committed"]);
     assert_eq!(s.after(100), ["writer 1: 4 commits a[0..1] as n4"]);
     s.now = s.now.after(PATIENCE);
     assert_eq!(s.answer(4, held()), ["a: failed: sink_refuses: a is held"]);
@@ -366,7 +366,7 @@ fn a_short_outage_is_ridden_through_and_a_long_one_is_told() {
     let mut s = Scenario::new(1);
     s.submit("a", 1);
     let refused = || Answer::Again { target: None, reason: lost() };
-    assert_eq!(s.answer(1, refused()), ["writer 0: 2 commits a[0..1] as n2"], "the first repetition is at once");
+    assert_eq!(s.answer(1, refused()), ["writer 0: 2 commits a[0..1] as n2"], "the first retry is immediate");
     assert_eq!(s.answer(2, refused()), NOTHING);
     assert_eq!(s.machine.wake(s.now), Some(s.now.after(Duration::from_millis(100))));
     assert_eq!(s.after(100), ["writer 0: 3 commits a[0..1] as n3"]);
@@ -375,7 +375,7 @@ fn a_short_outage_is_ridden_through_and_a_long_one_is_told() {
     assert_eq!(s.answer(3, refused()), ["a: failed: sink_unreachable: gone", "b: failed: sink_unreachable: gone"]);
     assert_eq!(s.submit("c", 1), NOTHING);
     assert_eq!(s.after(200), ["writer 0: 4 commits c[0..1] as n4"]);
-    assert_eq!(s.done(4), ["c: 1 settled"]);
+    assert_eq!(s.done(4), ["c: 1 committed"]);
 }
 
 #[test]
@@ -389,17 +389,18 @@ fn a_strict_write_is_cut_off_when_its_permit_ends() {
     assert_eq!(s.done(1).last().unwrap(), "writer 0: 2 commits fenced[0..1] strict[0..1] waiting[0..1] as n2");
     assert_eq!(s.submit_to("t", "late", 1, Some(1100)), NOTHING);
     assert_eq!(s.machine.wake(s.now), Some(Moment(1100)));
-    let doubtful = "failed: lease_doubtful: the session's validity ended before the sink had answered";
+    let doubtful = "failed: lease_doubtful: the node's session lease could not be confirmed in time; the write was \
+        abandoned before the sink responded";
     assert_eq!(
         s.after(95),
         [
             format!("late: {doubtful}"),
-            "writer 0: cut 2".to_owned(),
+            "writer 0: cancel 2".to_owned(),
             format!("strict: {doubtful}"),
             format!("waiting: {doubtful}"),
         ]
     );
-    assert_eq!(s.answer(2, Answer::Ambiguous(lost())), ["writer 0: 3 looks at fenced"]);
+    assert_eq!(s.answer(2, Answer::Ambiguous(lost())), ["writer 0: 3 reads fences of fenced"]);
 }
 
 #[test]
@@ -411,11 +412,12 @@ fn a_strict_write_lives_as_long_as_its_session_is_renewed() {
     session.set(Moment(1200));
     assert_eq!(s.after(100), NOTHING, "it was renewed");
     assert_eq!(s.machine.wake(s.now), Some(Moment(1200)));
-    assert_eq!(s.done(1)[0], "a: 1 settled");
+    assert_eq!(s.done(1)[0], "a: 1 committed");
     session.set(Moment(0));
     assert_eq!(s.machine.wake(s.now), Some(Moment(1101)), "it was lost");
-    let doubtful = "b: failed: lease_doubtful: the session's validity ended before the sink had answered";
-    assert_eq!(s.after(1), ["writer 0: cut 2", doubtful]);
+    let doubtful = "b: failed: lease_doubtful: the node's session lease could not be confirmed in time; the write was \
+        abandoned before the sink responded";
+    assert_eq!(s.after(1), ["writer 0: cancel 2", doubtful]);
     assert_eq!(s.machine.wake(s.now), None);
 }
 
@@ -448,12 +450,12 @@ fn who_refuses_the_batch_but_none_of_its_rows_is_not_asked_for_ever() {
     s.submit("a", 2);
     s.refused(1);
     s.done(2);
-    assert_eq!(s.done(3), ["a: failed: sink_refuses: t refuses a batch, but none of its rows"]);
+    assert_eq!(s.done(3), ["a: failed: sink_refuses: t rejects a batch as a whole, but accepts each of its rows"]);
 }
 
 #[test]
 fn rows_that_the_writer_kept_aside_itself_are_counted() {
     let mut s = Scenario::new(1);
     s.submit("a", 5);
-    assert_eq!(s.answer(1, Answer::Done { aside: vec![(Ticket(0), 2)] }), ["a: 3 settled, 2 aside"]);
+    assert_eq!(s.answer(1, Answer::Done { aside: vec![(Ticket(0), 2)] }), ["a: 3 committed, 2 rejected"]);
 }
