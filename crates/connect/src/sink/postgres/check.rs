@@ -10,7 +10,8 @@ use super::{
     shared::Shared,
 };
 
-/// What stands in the way, or NULL. A table that does not exist yet is left to the claim.
+/// Query that returns the reason why the table cannot be written, or NULL. A table that does not exist yet passes,
+/// because the claim creates it.
 const OBSTACLE: &str = "SELECT CASE
     WHEN current_setting('transaction_read_only')::boolean THEN 'the server is a standby, or the role is read-only'
     WHEN fence IS NULL THEN 'the database has no table tenure_flow_fence'
@@ -20,16 +21,17 @@ const OBSTACLE: &str = "SELECT CASE
     WHEN NOT has_any_column_privilege(target, 'INSERT') THEN format('the role %s lacks INSERT on %s', current_user, target)
     END FROM (SELECT to_regclass('tenure_flow_fence') AS fence, to_regclass($1) AS target) AS tables";
 
-/// A check on the claimer's connection. It is dropped if that is not open.
+/// A request to run a check on the claimer's connection. It is dropped if that connection is not open.
 pub(super) struct CheckRequest {
-    /// Quoted.
+    /// The table's quoted name.
     pub(super) table: String,
     pub(super) reply: oneshot::Sender<Result<(), Reason>>,
 }
 
 impl PostgresHub {
-    /// A node that is logged in can run flows even while the server accepts no new logins, for example after a
-    /// password has been rotated. So if the login fails, the connection that claims use decides.
+    /// Checks that this node could write `table`. A node that is already logged in can run flows even while the server
+    /// accepts no new logins, for example after a password has been rotated. So if a new login fails, the check runs on
+    /// the claimer's connection instead.
     pub(super) async fn check(&self, table: &str) -> Result<(), Reason> {
         let no_login = match self.shared.check(table).await {
             Ok(checked) => return checked,

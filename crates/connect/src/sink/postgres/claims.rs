@@ -1,8 +1,8 @@
-//! The claimer: claims, many in one statement.
+//! The claimer task, which makes many claims in one statement.
 //!
-//! A claim may find a fence row locked by a transaction of the process that it replaces, frozen in
-//! the middle. Such a transaction is ended by nothing that its client does or does not do; so a
-//! claim that waits half a second has those backends terminated.
+//! A claim may find its fence row locked by the previous holder, whose process is frozen in the middle of a
+//! transaction. Such a transaction cannot be relied on to end, so after waiting half a second the claim terminates the
+//! backends that block it.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -29,34 +29,34 @@ use crate::{
     world::World,
 };
 
-/// Claims in one statement: their rows are locked together.
+/// Maximum number of claims in one statement. Their fence rows are locked together.
 const CLAIMS_MAX: usize = 500;
 
 const IMPATIENT: &str = "SET LOCAL lock_timeout = '300ms';";
 
-/// What a claim gives: where to go on, and how rows go in if it wanted a table.
+/// The result of a claim: the point to resume from and, if the claim was for a table, the table's layout.
 pub(super) type Granted = Result<(Claimed, Option<Arc<Layout>>), ClaimError>;
 
-/// A claim that nothing keeps from being made, and the table that it wanted.
+/// A claim that is ready to be made, with the layout of its table, if it has one.
 type Ready = (Claim, Option<Arc<Layout>>);
 
-/// A claim that waits.
+/// A claim that is waiting for its result.
 pub(super) struct Claim {
     pub(super) grant: Grant,
-    /// None: the fence alone, for nothing will be written.
+    /// The flow's table, or `None` if only the fence is raised and nothing will be written.
     pub(super) wanted: Option<Arc<Wanted>>,
     pub(super) since: Moment,
     pub(super) tell: oneshot::Sender<Granted>,
 }
 
 impl Claim {
-    /// See [`Wanted::about`].
+    /// Returns the scope of the flow's position. See [`Wanted::about`].
     fn about(&self) -> Option<&str> {
         self.wanted.as_ref().map(|wanted| &*wanted.about)
     }
 
     fn tell(self, result: Granted) {
-        // A caller that dropped its future does not want to know; the claim was made all the same.
+        // If the caller has dropped its future, the result is discarded. The claim still takes effect.
         drop(self.tell.send(result));
     }
 }
@@ -66,12 +66,13 @@ pub(super) struct Claims {
     pub(super) claims: mpsc::UnboundedReceiver<Claim>,
     pub(super) checks: mpsc::UnboundedReceiver<CheckRequest>,
     pub(super) session: Option<Session>,
-    /// Flows whose row was locked too long: they go alone, so that nobody waits with them.
+    /// Flows whose fence row stayed locked for too long. They are claimed one at a time, so that they do not delay
+    /// other flows.
     pub(super) slow: HashSet<FlowId>,
 }
 
 impl Claims {
-    /// Ends when the hub does.
+    /// Processes claims and checks until the hub is dropped.
     pub(super) async fn run(mut self) {
         let mut waiting = Vec::new();
         loop {
@@ -103,16 +104,17 @@ impl Claims {
         }
     }
 
-    /// One round; returns the claims that have to wait for another.
+    /// Runs one round, and returns the claims that must wait for the next.
     async fn serve(&mut self, waiting: Vec<Claim>) -> Vec<Claim> {
         if let Err(reason) = self.connect().await {
             let left = self.only_patient(waiting, &reason);
-            // A short outage is ridden through.
+            // Keep retrying until the timeout, so that a short outage does not fail the claims.
             self.shared.world.sleep(Duration::from_millis(100)).await;
             return left;
         }
         let (ready, left) = self.with_tables(waiting).await;
-        let mut left = self.only_patient(left, &self.shared.reason("no answer to a question about the table"));
+        let mut left =
+            self.only_patient(left, &self.shared.reason("no response to the query for the table's definition"));
         let (batch, later) = self.first_batch(ready);
         left.extend(later);
         if !batch.is_empty() {
@@ -129,13 +131,15 @@ impl Claims {
         let session = self.shared.connect(Purpose::Claim).await?;
         let ensured = tokio::select! {
             ensured = fence::ensure(&session.client) => ensured,
-            () = self.shared.world.sleep(PATIENCE) => return Err(self.shared.reason("no answer to the first question")),
+            () = self.shared.world.sleep(PATIENCE) => return Err(self.shared.reason(
+                "timed out while checking or creating Tenure's tables",
+            )),
         };
         ensured.map_err(|error| match verdict(&error) {
             Consequence::Lost | Consequence::Server => unreachable(&self.shared.address, &error),
             _ => {
-                let what = "tenure_flow_fence, tenure_rejected and tenure_fence_advance_v1 cannot be made here";
-                let remedy = "give the sink's role CREATE on its schema, or make them once as another role";
+                let what = "cannot create tenure_flow_fence, tenure_rejected and tenure_fence_advance_v1";
+                let remedy = "grant the sink's role CREATE on its schema, or create them once as another role";
                 self.shared.refusal(&format!("{what} ({}); {remedy}", spoken(&error)))
             }
         })?;
@@ -143,11 +147,11 @@ impl Claims {
         Ok(())
     }
 
-    /// Claims whose table is there, and those that want none. The others are told why not, or wait
-    /// if nobody knows.
+    /// Looks up or creates the claims' tables. Returns the claims that are ready (their table exists, or they need
+    /// none) and those that must be retried because the connection failed. A claim whose table is unusable fails here.
     async fn with_tables(&mut self, waiting: Vec<Claim>) -> (Vec<Ready>, Vec<Claim>) {
         let (mut ready, mut left) = (Vec::new(), Vec::new());
-        // What was found wrong holds for this round.
+        // Remember each table's error for this round, so that the table is queried only once.
         let mut wrong: BTreeMap<Arc<str>, Reason> = BTreeMap::new();
         for claim in waiting {
             let Some(wanted) = &claim.wanted else {
@@ -182,7 +186,8 @@ impl Claims {
         (ready, left)
     }
 
-    /// Each flow once, the slow ones alone and last.
+    /// Splits the claims into the next batch and the rest. A batch has each flow at most once. A slow flow is claimed
+    /// alone, and only when no other claim is ready.
     fn first_batch(&self, ready: Vec<Ready>) -> (Vec<Ready>, Vec<Claim>) {
         let mut taken = HashSet::new();
         let (mut batch, mut later) = (Vec::new(), Vec::new());
@@ -210,10 +215,13 @@ impl Claims {
         };
         let backend = session.backend.clone();
         let slow = batch.iter().any(|(claim, _)| self.slow.contains(&claim.grant.flow));
-        // A server that waits for its standby is waited for: a caller that gave up would find the rows locked by that claim.
+        // Keep waiting while the server waits for its standby. A caller that gave up and retried would find the rows
+        // locked by this claim.
         let outcome = tokio::select! {
             outcome = raise(session, &batch, slow) => Ok(outcome),
-            () = shared.clear_the_way(&backend) => Err(shared.reason("the way could not be cleared")),
+            () = shared.clear_the_way(&backend) => Err(shared.reason(
+                "cannot terminate the transactions that block the claim",
+            )),
             why = shared.watch(CLAIMER, &backend) => Err(why),
         };
         shared.note(CLAIMER, None);
@@ -234,7 +242,9 @@ impl Claims {
             let result = match (outcome.claimed.remove(flow), outcome.higher.get(flow)) {
                 (Some(claimed), _) => Ok((claimed, layout)),
                 (None, Some(stored)) => Err(ClaimError::Higher(stored.token)),
-                (None, None) => Err(ClaimError::Failed(self.shared.refusal("the fence row went away during a claim"))),
+                (None, None) => {
+                    Err(ClaimError::Failed(self.shared.refusal("the fence row was deleted during the claim")))
+                }
             };
             claim.tell(result);
         }
@@ -246,12 +256,13 @@ impl Claims {
         match verdict(error) {
             Consequence::InTheWay => {
                 let reason = self.shared.refusal(&format!(
-                    "a row of tenure_flow_fence is locked by a transaction that does not end ({})",
+                    "a row of tenure_flow_fence is locked by a long-running transaction ({})",
                     spoken(error)
                 ));
                 let all: HashSet<FlowId> = batch.iter().map(|(claim, _)| claim.grant.flow.clone()).collect();
                 let left = self.only_patient(claims(batch), &reason);
-                // One of them is locked; apart, only that one waits. Who was told comes back by itself.
+                // One of these rows is locked. Retrying the claims one at a time delays only that flow. A flow whose
+                // claim has just failed will claim again automatically.
                 self.slow.retain(|flow| !all.contains(flow));
                 self.slow.extend(left.iter().map(|claim| claim.grant.flow.clone()));
                 left
@@ -261,7 +272,7 @@ impl Claims {
                 self.only_patient(claims(batch), &reason)
             }
             Consequence::Fenced | Consequence::Row | Consequence::Flow | Consequence::Table => {
-                // Somebody removed or changed Tenure's tables; a new connection makes them again.
+                // Tenure's tables were dropped or altered. The next connection creates them again.
                 self.session = None;
                 let reason = self.shared.refusal(&spoken(error));
                 claims(batch).into_iter().for_each(|claim| claim.tell(Err(ClaimError::Failed(reason.clone()))));
@@ -270,7 +281,7 @@ impl Claims {
         }
     }
 
-    /// Tells those who waited long enough.
+    /// Fails the claims that have timed out with `reason`, drops those whose caller has gone, and returns the rest.
     fn only_patient(&self, waiting: Vec<Claim>, reason: &Reason) -> Vec<Claim> {
         let now = self.shared.world.now();
         let (told, left): (Vec<Claim>, Vec<Claim>) =
@@ -289,9 +300,10 @@ struct Outcome {
     higher: BTreeMap<FlowId, crate::sink::committer::StoredFence>,
 }
 
-/// The claim's statement, and a look at those that it did not return.
+/// Runs the claim statement, then reads the fences of the flows that it could not claim.
 async fn raise(session: &Session, batch: &[Ready], slow: bool) -> Result<Outcome, tokio_postgres::Error> {
-    // The first wait of a slow one was long enough for every timeout of ours; now it looks in between others.
+    // A slow flow has already waited longer than all of our timeouts once. From now on it waits only briefly, between
+    // other claims.
     let settings = if slow { IMPATIENT } else { "" };
     let arrays = fence::ClaimArrays::of(batch.iter().map(|(claim, _)| (&claim.grant, claim.about())));
     let fence::ClaimArrays { flows, lineages, epochs, attempts, holders, origins, abouts } = &arrays;

@@ -17,7 +17,7 @@ use crate::{
 
 #[derive(Debug)]
 pub(super) struct Encoded {
-    /// As they came: for the case that the server refuses one, or that the table becomes another.
+    /// The original rows, which are needed if the server rejects one or if the table changes.
     pub(super) rows: Rows,
     encoding: Encoding,
     pub(super) rejected: Vec<Rejected>,
@@ -25,16 +25,16 @@ pub(super) struct Encoded {
     refused_before: u32,
 }
 
-/// Rows in the form of their table.
+/// Rows encoded for one table layout.
 #[derive(Debug)]
 struct Encoding {
     layout: Arc<Layout>,
     bytes: Vec<u8>,
-    /// Where each row's bytes end. A row that does not fit has none.
+    /// The offset in `bytes` at which each row ends. A row that does not fit has no bytes.
     ends: Vec<usize>,
-    /// Rows that the table's columns cannot hold.
+    /// The rows whose values do not fit the table's columns.
     unfit: Vec<RefusedRow>,
-    /// The notice about the first date with two readings.
+    /// The notice about the first date whose day and month are ambiguous.
     notice: Option<Reason>,
 }
 
@@ -52,7 +52,7 @@ impl Encoded {
         let Batch { rows, rejected, position, ahead } = batch;
         let position = position.map(|position| position.0);
         if position.as_ref().is_some_and(|position| position.contains('\0')) {
-            return Err("the position holds a NUL character, which PostgreSQL's text cannot");
+            return Err("the position contains a NUL character, which PostgreSQL cannot store in text");
         }
         let begun = ahead.0.and_then(|begun| begun.downcast::<Encoding>().ok());
         let begun = begun.filter(|encoding| {
@@ -64,7 +64,7 @@ impl Encoded {
         Ok(Encoded { rows, encoding, rejected, position, refused_before })
     }
 
-    /// The same batch for the table as it is now.
+    /// Encodes the same batch again for a new table layout.
     pub(super) fn again(&self, layout: Arc<Layout>) -> Encoded {
         let mut encoding = Encoding::new(layout);
         encoding.go_on(&self.rows);
@@ -81,12 +81,12 @@ impl Encoded {
         &self.encoding.layout
     }
 
-    /// A row's cells as its table wants them.
+    /// Returns a row's cells, with `empty_as_null` applied.
     pub(super) fn cells(&self, row: usize) -> impl ExactSizeIterator<Item = Cell<'_>> {
         fitted(&self.encoding.layout, self.rows.row(row))
     }
 
-    /// What a person should know about the values.
+    /// Returns a notice for the user about the batch's values, if there is one.
     pub(super) fn notice(&self) -> Option<&Reason> {
         self.encoding.notice.as_ref()
     }
@@ -107,7 +107,7 @@ impl Encoding {
         Encoding { layout, bytes: Vec::new(), ends: Vec::new(), unfit: Vec::new(), notice: None }
     }
 
-    /// Encodes the rows that joined since.
+    /// Encodes the rows that were added since the last call.
     fn go_on(&mut self, rows: &Rows) {
         let Encoding { layout, bytes, ends, unfit, notice } = self;
         if ends.is_empty() {
@@ -150,7 +150,7 @@ fn about_dates(layout: &Layout, row: Row<'_>) -> Option<Reason> {
     Some(Reason::new(Code::Notice, detail))
 }
 
-/// A row's cells as its table wants them.
+/// Returns a row's cells, with empty strings replaced by NULL where `empty_as_null` applies.
 fn fitted<'r>(layout: &'r Layout, row: Row<'r>) -> impl ExactSizeIterator<Item = Cell<'r>> {
     let Layout { empty_as_null, takes, .. } = layout;
     row.iter().enumerate().map(move |(column, cell)| {

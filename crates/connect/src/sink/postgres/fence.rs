@@ -1,4 +1,4 @@
-//! Fence rows in PostgreSQL: the tables, the claim, and the one message that proves and commits.
+//! Fence rows in PostgreSQL: Tenure's tables, the claim, and the single message that checks the fences and commits.
 
 use std::{collections::BTreeMap, fmt::Write as _};
 
@@ -12,19 +12,19 @@ use tokio_postgres::{Client, Row, SimpleQueryMessage};
 
 use crate::sink::committer::{Member, Nonce, Payload, StoredFence};
 
-/// Held while tables are made, so that nodes do not trip over each other.
+/// Key of the advisory lock that is held while tables are created, so that nodes do not race each other.
 pub(super) const SCHEMA_LOCK: i64 = 0x7465_6e75_7265;
-/// Somebody else may hold what is to be made, and forget it.
+/// Limits how long schema changes wait for a lock, because another session may hold it indefinitely.
 pub(super) const PATIENCE: &str = "SET LOCAL lock_timeout = '2500ms';";
-/// Raised by [`ADVANCE`] when a fence row is not as its writer believes.
+/// The SQLSTATE that [`ADVANCE`] raises when a fence row does not have the values that its writer expects.
 pub(super) const FENCED: &str = "TN001";
 
 const THERE: &str =
     "SELECT (to_regclass('tenure_flow_fence') IS NOT NULL AND to_regclass('tenure_rejected') IS NOT NULL
     AND EXISTS (SELECT FROM pg_proc WHERE proname = 'tenure_fence_advance_v1' AND pg_function_is_visible(oid)))::text";
 
-/// Order of ids is byte order everywhere: it is the order in which rows are locked. Half-empty
-/// pages let the one hot row per flow be updated in place.
+/// SQL that creates Tenure's tables. Flow IDs are collated in byte order everywhere, because that is the order in which
+/// rows are locked. Half-empty pages let each flow's frequently updated row be updated in place.
 const TABLES: &str = r#"
 CREATE TABLE IF NOT EXISTS tenure_flow_fence (
     flow text COLLATE "C" PRIMARY KEY,
@@ -44,9 +44,9 @@ COMMENT ON TABLE tenure_flow_fence IS 'One row per Tenure flow: who may write (l
 COMMENT ON TABLE tenure_rejected IS 'Records that Tenure kept aside, the newest 100,000 per flow. Safe to read and to empty.';
 "#;
 
-/// Locks all rows in id order, moves those on that are as their writers believe, and raises if any
-/// is not, naming it and what it holds. A raise aborts the transaction on the server, whatever the
-/// client does next.
+/// SQL that creates the function that advances fences. The function locks all rows in flow ID order and advances those
+/// that have the expected values. If any row does not, it raises an error that lists those rows and their values. The
+/// error aborts the transaction on the server, whatever the client does next.
 const ADVANCE: &str = r#"
 CREATE OR REPLACE FUNCTION tenure_fence_advance_v1(
     flows text[], lineages bigint[], epochs bigint[], attempts bigint[], holders text[], seqs bigint[],
@@ -77,9 +77,9 @@ BEGIN
 END $tenure$;
 "#;
 
-/// Raises fences, in id order; rows that may not be raised are not returned. A greater origin forgets
-/// the position, and so does a claim of something else than the position is about, which counts as an
-/// origin of its own. What the last batch was is kept, because it proves that batch.
+/// Statement that raises fences, in flow ID order, and returns only the rows that it could raise. A greater origin
+/// discards the position. So does a claim with a different position scope (`about`), which counts as a new origin. The
+/// last batch's sequence number and nonce are kept, because they prove that the batch committed.
 pub(super) const CLAIM: &str = "
 INSERT INTO tenure_flow_fence AS x (flow, lineage, epoch, attempt, holder, seq, nonce, origin, about)
 SELECT w.flow, w.lineage, w.epoch, w.attempt, w.holder, 0, 0, w.origin, w.about
@@ -96,14 +96,14 @@ ON CONFLICT (flow) DO UPDATE
         AND x.holder = excluded.holder)
 RETURNING flow, seq, position";
 
-/// Those of the rows that nobody holds.
+/// Query that returns those of the given flows whose fence rows are not locked.
 pub(super) const FREE: &str =
     "SELECT flow FROM tenure_flow_fence WHERE flow = ANY ($1::text[]) FOR NO KEY UPDATE SKIP LOCKED";
 
 pub(super) const LOOK: &str = "SELECT flow, lineage, epoch, attempt, holder, seq, nonce
     FROM tenure_flow_fence WHERE flow = ANY ($1::text[])";
 
-/// Makes Tenure's tables and function where one of them is missing.
+/// Creates Tenure's tables and function if any of them is missing.
 pub(super) async fn ensure(client: &Client) -> Result<(), tokio_postgres::Error> {
     let there = client.simple_query(THERE).await?;
     let there = there.iter().any(|m| matches!(m, SimpleQueryMessage::Row(row) if row.get(0) == Some("true")));
@@ -113,13 +113,13 @@ pub(super) async fn ensure(client: &Client) -> Result<(), tokio_postgres::Error>
     let sql = format!("BEGIN; {PATIENCE} SELECT pg_advisory_xact_lock({SCHEMA_LOCK}); {TABLES} {ADVANCE} COMMIT");
     let done = client.batch_execute(&sql).await;
     if done.is_err() {
-        // If even that fails, the connection is gone, and the caller finds out.
+        // If the rollback fails too, the connection is gone, and the caller will notice.
         let _closed = client.batch_execute("ROLLBACK").await;
     }
     done
 }
 
-/// The arrays of a claim; each flow at most once.
+/// The array parameters of the claim statement. Each flow appears at most once.
 #[derive(Default)]
 pub(super) struct ClaimArrays<'g> {
     pub(super) flows: Vec<&'g str>,
@@ -132,8 +132,8 @@ pub(super) struct ClaimArrays<'g> {
 }
 
 impl<'g> ClaimArrays<'g> {
-    /// PostgreSQL knows no unsigned numbers. Lineages are seconds and epochs are counts; neither
-    /// comes near the sign.
+    /// Builds the arrays. PostgreSQL has no unsigned integers, but lineages are seconds and epochs are counters, so
+    /// neither comes close to overflowing an `i64`.
     pub(super) fn of(claims: impl Iterator<Item = (&'g Grant, Option<&'g str>)>) -> ClaimArrays<'g> {
         let mut arrays = ClaimArrays::default();
         for (grant, about) in claims {
@@ -149,7 +149,7 @@ impl<'g> ClaimArrays<'g> {
     }
 }
 
-/// The fence rows of a look.
+/// Parses the rows returned by the fence query.
 pub(super) fn stored(rows: &[Row]) -> BTreeMap<FlowId, StoredFence> {
     let one = |row: &Row| {
         let number = |at: usize| row.get::<_, i64>(at) as u64;
@@ -160,21 +160,22 @@ pub(super) fn stored(rows: &[Row]) -> BTreeMap<FlowId, StoredFence> {
     rows.iter().filter_map(one).collect()
 }
 
-/// Anything but our own hex is somebody who is not us.
+/// Parses a holder ID. A value that is not valid hex becomes 0, which is treated as another process.
 fn holder(hex: &str) -> Holder {
     Holder(u128::from_str_radix(hex, 16).unwrap_or(0))
 }
 
-/// The last message of a batch: checks that wait until commit come first, then every fence is
-/// proved and moved, then it commits. One message, so that no client is asked anything while fence
-/// rows are locked. `within` bounds the wait for those locks.
+/// Builds the last message of a batch, which runs the deferred constraint checks, then checks and advances every fence,
+/// and then commits. It is a single message, so that the server never waits for the client while fence rows are locked.
+/// `timeout_ms` limits the wait for those locks.
 pub(super) fn advance_and_commit<P: Payload>(
     members: &[Member<P>],
     nonce: Nonce,
     position: impl Fn(&P) -> Option<&str>,
     within: Option<u64>,
 ) -> String {
-    // A backend that may be ended is out of the way after half a second; others are not waited for here.
+    // A blocking backend that we may terminate is gone after half a second. Any other lock is not worth waiting for
+    // here.
     let mut sql = String::from("SET CONSTRAINTS ALL IMMEDIATE; SET LOCAL lock_timeout = '1s'; ");
     if let Some(ms) = within {
         add(&mut sql, format_args!("SET LOCAL statement_timeout = {}; ", ms.max(1)));
@@ -201,13 +202,13 @@ fn array(sql: &mut String, of: &str, items: impl Iterator<Item = String>) {
     add(sql, format_args!("]::{of}[], "));
 }
 
-/// Writing to a String cannot fail.
+/// Appends formatted text to `sql`. Writing to a `String` cannot fail.
 fn add(sql: &mut String, text: std::fmt::Arguments<'_>) {
     let _infallible = sql.write_fmt(text);
 }
 
-/// A text literal that means the same under every server setting: `E''` with both of its special
-/// characters doubled.
+/// Quotes `text` as an SQL literal that means the same under every server setting: an `E''` string with backslashes and
+/// quotes doubled.
 pub(super) fn literal(text: &str) -> String {
     format!("E'{}'", text.replace('\\', "\\\\").replace('\'', "''"))
 }
@@ -223,7 +224,7 @@ struct FencedRow {
     nonce: Option<i64>,
 }
 
-/// What [`ADVANCE`] said about the fences that have moved on.
+/// Parses the mismatched fence rows from the detail of the error that [`ADVANCE`] raised.
 pub(super) fn fenced(detail: &str) -> Vec<(FlowId, Option<StoredFence>)> {
     let rows: Vec<FencedRow> = serde_json::from_str(detail).unwrap_or_default();
     rows.into_iter().map(|row| (row.flow.clone(), row.stored())).collect()

@@ -20,16 +20,16 @@ use crate::{
     sink::{ClaimError, Claimed, FlowSink, Written, committer::Payload, refusals::Refusals},
 };
 
-/// So often a batch is written anew because its table has become another. Who changes a table does it once
-/// or twice, and not for ever.
+/// Maximum number of times that a batch is encoded and written again because its table has changed. A migration alters
+/// a table once or twice, not indefinitely.
 const CHANGES_MAX: usize = 4;
 
-/// See the module's head. Clones share it.
+/// One flow's handle to its PostgreSQL table. Clones share their state.
 #[derive(Clone)]
 pub(super) struct PostgresSink {
     pub(super) hub: Arc<PostgresHub>,
     pub(super) wanted: Arc<Wanted>,
-    /// The table as it was found last.
+    /// The table's layout as it was last read.
     pub(super) layout: Arc<Mutex<Option<Arc<Layout>>>>,
     pub(super) refusals: Refusals,
     /// The first notice about this flow's values.
@@ -37,15 +37,14 @@ pub(super) struct PostgresSink {
 }
 
 impl PostgresSink {
-    /// A claim of the table, or, without one, of the fence alone. Asked for at once, answered in
-    /// the future.
+    /// Queues a claim immediately, and returns a future for its result. Without `wanted`, only the fence is raised.
     fn raise(&self, grant: &Grant, wanted: Option<Arc<Wanted>>) -> impl Future<Output = Granted> + use<> {
         let (tell, told) = oneshot::channel::<Granted>();
         let since = self.hub.shared.world.now();
         let sent = self.hub.claims.send(Claim { grant: grant.clone(), wanted, since, tell });
         let hub = Arc::clone(&self.hub);
         async move {
-            let gone = || ClaimError::Failed(hub.shared.reason("the sink's task has ended"));
+            let gone = || ClaimError::Failed(hub.shared.reason("the sink's background task has exited"));
             sent.map_err(|_| gone())?;
             told.await.unwrap_or_else(|_| Err(gone()))
         }
@@ -61,7 +60,7 @@ impl PostgresSink {
 
     async fn write_as_it_is(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> Written {
         let Some(layout) = self.layout() else {
-            return Written::Failed(self.hub.shared.refusal("a write without a claim"));
+            return Written::Failed(self.hub.shared.refusal("internal error: write before the fence was claimed"));
         };
         let (flow, aside) = (&permit.grant.flow, batch.rejected.len() as u64);
         let mut load = match Encoded::of(batch, layout, self.refusals.of(flow)) {
@@ -85,9 +84,11 @@ impl PostgresSink {
                 return written;
             }
             changes += 1;
-            // The table is another now. A claim under the same token changes nothing but reads it again.
+            // The table has changed. Claiming again with the same token leaves the fence as it is and reads the new
+            // layout.
             match self.raise(permit.grant, Some(Arc::clone(&self.wanted))).await {
-                // Any other number: the batch is there, and only its answer was lost. The next start finds it.
+                // Any other sequence number means that the batch was committed and only the response was lost. The
+                // flow's next start will see that.
                 Ok((claimed, Some(layout))) if claimed.seq + 1 == seq => {
                     self.found(Some(Arc::clone(&layout)));
                     load = Arc::new(load.again(layout));

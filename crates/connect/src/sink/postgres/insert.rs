@@ -1,6 +1,6 @@
-//! Rows whose key the table may have already: inserted by a statement that says what becomes of them.
+//! Writes rows whose key may already be in the table, with `INSERT ... ON CONFLICT`.
 //!
-//! The values go as one array of texts per column; the server reads each as its column's type.
+//! The values are sent as one text array per column, and the server casts each value to its column's type.
 
 use std::borrow::Cow;
 
@@ -12,11 +12,12 @@ use super::{
     table::{Column, Wanted, blame, quoted},
 };
 
-/// The columns that tell one row of a table from all others.
+/// The columns that uniquely identify a row of a table.
 pub(super) struct Key(Vec<String>);
 
 impl Key {
-    /// The primary key, or else the only unique index, if the flow writes all of its columns.
+    /// Finds the key for `on_conflict: update`: the primary key or else the only unique index. Only keys whose columns
+    /// the flow writes are considered.
     pub(super) async fn read(session: &Session, wanted: &Wanted) -> Result<Key, Option<Reason>> {
         let sql = "SELECT i.indisprimary, array_agg(a.attname::text ORDER BY k.at)
               FROM pg_index i
@@ -36,8 +37,8 @@ impl Key {
                 let which =
                     if first.is_some() { "more than one unique index" } else { "no key among the flow's columns" };
                 let detail = format!(
-                    "postgres table {} has {which}, so `on_conflict: update` does not know which row is meant; give it a \
-                     primary key",
+                    "postgres table {} has {which}, so `on_conflict: update` cannot tell which row to \
+                     update; add a primary key",
                     wanted.name
                 );
                 Err(Some(Reason::new(Code::SinkRefuses, detail)))
@@ -46,8 +47,8 @@ impl Key {
     }
 }
 
-/// The statement for these columns. With a key, its rows take the place of those that are there, and of several
-/// with one key the last counts; without, they are left out.
+/// Builds the `INSERT` statement for these columns. With a key, new rows replace existing ones, and the last of several
+/// rows with the same key wins. Without a key, conflicting rows are skipped.
 pub(super) fn statement(wanted: &Wanted, columns: &[&Column], key: Option<&Key>) -> String {
     let names: Vec<String> = wanted.columns.iter().map(|name| quoted(name)).collect();
     let given: Vec<String> = (0..columns.len()).map(|at| format!("c{at}")).collect();
@@ -55,7 +56,7 @@ pub(super) fn statement(wanted: &Wanted, columns: &[&Column], key: Option<&Key>)
     let casts: Vec<String> = columns.iter().enumerate().map(cast).collect();
     let arrays: Vec<String> = (1..=columns.len()).map(|at| format!("${at}::text[]")).collect();
     let (names_list, from) = (names.join(", "), format!("unnest({})", arrays.join(", ")));
-    // As COPY does, where the table numbers its rows itself.
+    // `OVERRIDING SYSTEM VALUE` makes identity columns accept our values, as COPY does.
     let insert = format!("INSERT INTO {} ({names_list}) OVERRIDING SYSTEM VALUE", wanted.quoted);
     let Some(Key(key)) = key.filter(|_| wanted.on_conflict == Some(OnConflict::Update)) else {
         let select = format!("SELECT {} FROM {from} AS r({})", casts.join(", "), given.join(", "));
@@ -69,7 +70,7 @@ pub(super) fn statement(wanted: &Wanted, columns: &[&Column], key: Option<&Key>)
     let exact = |(at, column): (usize, &&Column)| format!("r.c{at}::{}", column.exact);
     let exact: Vec<String> = columns.iter().enumerate().map(exact).collect();
     let target = of_key(&names);
-    // Rows without a key are all different.
+    // Rows with a NULL in the key never conflict, so each of them is distinct.
     let tells = format!("{}, CASE WHEN num_nulls({}) > 0 THEN r.at END", of_key(&exact), of_key(&exact));
     let others = wanted.columns.iter().filter(|name| !is_key(name)).map(|name| quoted(name));
     let set: Vec<String> = others.map(|name| format!("{name} = EXCLUDED.{name}")).collect();
@@ -82,7 +83,7 @@ pub(super) fn statement(wanted: &Wanted, columns: &[&Column], key: Option<&Key>)
     )
 }
 
-/// The values of some rows, column by column.
+/// The values of several rows, stored column by column.
 pub(super) struct Columns<'r>(Vec<Vec<Option<Cow<'r, str>>>>);
 
 impl<'r> Columns<'r> {

@@ -1,5 +1,5 @@
-//! A connection of its own for a tool that looks at a sink from outside, such as `tenure verify`.
-//! Nothing of the data path uses it, and no claim ever ends it.
+//! A separate connection for tools that inspect a sink, such as `tenure verify`. The data path does not use it, and a
+//! claim never terminates it.
 
 use tenure_core::flow::{Reason, reason::Code, spec::Secret};
 use tokio::task::AbortHandle;
@@ -11,32 +11,33 @@ use super::{
 };
 use crate::secret;
 
-/// A live connection, encrypted as the sink's own would be. Dropping it closes the socket.
+/// An open connection with the same TLS settings as the sink's. Dropping it closes the socket.
 pub struct Inspection {
-    /// Where statements go.
+    /// The client for running statements.
     pub client: Client,
     address: Address,
     driver: AbortHandle,
 }
 
 impl Inspection {
-    /// Connects to where the secret says, under that name. There may be a pooler in between: settings hold
-    /// within a transaction only, and nothing may be prepared. Must be called within a tokio runtime.
+    /// Connects to the URL in the secret as `application_name`. The connection may go through a pooler, so settings
+    /// last only for a transaction and statements must not be prepared. Must be called inside a Tokio runtime.
     ///
     /// # Errors
-    /// The secret is missing here, or the server cannot be reached.
+    /// Fails if the secret is missing on this machine, or the server is unreachable.
     pub async fn open(url: &Secret, application_name: &str) -> Result<Inspection, Reason> {
         let address = Address::parse(&secret::resolve(url)?)?;
         let (client, driver) = address.connect(application_name, Need::Read).await?;
         Ok(Inspection { client, address, driver })
     }
 
-    /// `host:port/database`, for people.
+    /// Returns the address to show in messages, as `host:port/database`.
     pub fn place(&self) -> String {
         self.address.to_string()
     }
 
-    /// An error of a statement, told of this place: the server's refusal, or that it is gone.
+    /// Converts a statement's error into a reason that names this database: `sink_refuses` if the server returned the
+    /// error, otherwise `sink_unreachable`.
     pub fn blame(&self, error: &tokio_postgres::Error) -> Reason {
         match error.as_db_error() {
             Some(_) => Reason::new(Code::SinkRefuses, format!("postgres {}: {}", self.address, spoken(error))),

@@ -1,6 +1,6 @@
-//! What a column takes, and so in which form its values go there.
+//! PostgreSQL column types, which determine how values are encoded.
 
-/// A type that Tenure itself writes, and what does not fit is found here, without asking the server.
+/// A type that Tenure encodes itself, so that invalid values are detected without involving the server.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Kind {
     Bool,
@@ -9,10 +9,10 @@ pub(super) enum Kind {
     Int8,
     Float4,
     Float8,
-    /// With every digit that came; a precision and a scale are the server's to apply.
+    /// `numeric`. All digits are sent, and the server applies the precision and scale.
     Numeric,
-    /// `text`, `varchar(n)` and `char(n)` with their n characters, and whatever is read as text: labels of an
-    /// enum, `citext`.
+    /// `text`, `varchar(n)` and `char(n)`, where `max` is n, and other types that are sent as text: enum labels and
+    /// `citext`.
     Text {
         max: Option<usize>,
     },
@@ -24,37 +24,37 @@ pub(super) enum Kind {
     Uuid,
 }
 
-/// What a column takes.
+/// The kind of value that a column accepts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Takes {
-    /// One value.
+    /// A single value.
     One(Kind),
-    /// An array of them; none means that only the server can read its elements.
+    /// An array. `None` means that only the server can parse its elements.
     Array(Option<Kind>),
-    /// A range of dates or times, or several. The server reads it, but not its days and months.
+    /// A range or multirange of dates or times. The server parses it, but Tenure resolves the order of day and month.
     TimeRange,
-    /// Something that only the server can read. It gets the text, and judges it.
+    /// A type that only the server can parse. The value is sent as text, and the server validates it.
     Any,
 }
 
 impl Takes {
-    /// True if an empty text is a value of its own here.
+    /// Returns whether an empty string is a valid value of this type.
     pub(super) fn is_text(self) -> bool {
         matches!(self, Takes::One(Kind::Text { .. } | Kind::Json | Kind::Jsonb))
     }
 }
 
-/// A column's type as the catalog tells it. A domain is told as what it stands for.
+/// A column's type as the system catalog describes it. A domain is described by its base type.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct SqlType {
     pub(super) oid: u32,
-    /// A length, or a precision and a scale; -1 is none.
+    /// The type modifier: a length, or a precision and scale. -1 means none.
     pub(super) modifier: i32,
-    /// The server's function that reads its binary form.
+    /// The name of the type's binary input function (`typreceive`).
     pub(super) reader: String,
-    /// Of an array: the type of its elements, and their reader.
+    /// For an array, the OID and the binary input function of its element type.
     pub(super) element: Option<(u32, String)>,
-    /// True if there may be times in it, which the server reads in the zone that it is set to.
+    /// Whether values may contain times, which the server parses in the session's time zone.
     pub(super) tells_time: bool,
 }
 
@@ -62,7 +62,7 @@ impl SqlType {
     pub(super) fn takes(&self) -> Takes {
         match &self.element {
             Some((oid, reader)) => Takes::Array(Kind::of(*oid, self.modifier, reader)),
-            // tsrange, tstzrange, daterange, and their multiranges.
+            // These are the OIDs of `tsrange`, `tstzrange`, `daterange` and their multiranges.
             None if matches!(self.oid, 3908 | 3910 | 3912 | 4533..=4535) => Takes::TimeRange,
             None => Kind::of(self.oid, self.modifier, &self.reader).map_or(Takes::Any, Takes::One),
         }
@@ -70,9 +70,10 @@ impl SqlType {
 }
 
 impl Kind {
-    /// The kind of a type: by its object id where that is the same in every database, else by who reads it.
+    /// Returns the kind of a type. Built-in types are identified by their OID, which is the same in every database, and
+    /// other types by their binary input function.
     pub(super) fn of(oid: u32, modifier: i32, reader: &str) -> Option<Kind> {
-        // The modifier of a text is its length plus 4; -1 is none.
+        // The modifier of a text type is its maximum length plus 4, or -1 if it has no limit.
         let max = usize::try_from(modifier - 4).ok();
         Some(match oid {
             16 => Kind::Bool,
@@ -95,15 +96,15 @@ impl Kind {
         })
     }
 
-    /// What it wants, for people.
+    /// Describes the values that this type accepts, for error messages.
     pub(super) fn wants(self) -> &'static str {
         match self {
             Kind::Bool => "a boolean",
-            Kind::Int2 => "a whole number from -32768 to 32767",
-            Kind::Int4 => "a whole number of 32 bits",
-            Kind::Int8 => "a whole number of 64 bits",
-            Kind::Float4 => "a number that 32 bits can hold",
-            Kind::Float8 => "a number that 64 bits can hold",
+            Kind::Int2 => "an integer from -32768 to 32767",
+            Kind::Int4 => "a 32-bit integer",
+            Kind::Int8 => "a 64-bit integer",
+            Kind::Float4 => "a number in the range of a 32-bit float",
+            Kind::Float8 => "a number in the range of a 64-bit float",
             Kind::Numeric => "a decimal number",
             Kind::Text { .. } => "text",
             Kind::Json | Kind::Jsonb => "JSON",

@@ -1,4 +1,4 @@
-//! The tables that a writer could not lock lately, so that their flows say why they store nothing.
+//! Tracks the tables that a writer recently failed to lock, so that their flows can report why they store nothing.
 
 use std::{
     collections::HashMap,
@@ -8,10 +8,11 @@ use std::{
 
 use tenure_core::{flow::supervisor::BACKOFF_MAX, moment::Moment};
 
-/// A table that no write has tried for so long may be free again. It outlasts the longest pause between two attempts.
+/// How long a table counts as locked after a write last found it locked. This is longer than the maximum backoff
+/// between two attempts.
 const REMEMBERED_FOR: Duration = BACKOFF_MAX.saturating_add(Duration::from_secs(5));
 
-/// When each table, by its quoted name, was last found locked.
+/// The time at which each table was last found locked, by quoted table name.
 #[derive(Default)]
 pub(super) struct LockedTables(Mutex<HashMap<Box<str>, Moment>>);
 
@@ -20,7 +21,7 @@ impl LockedTables {
         self.all().insert(table.into(), now);
     }
 
-    /// Rows went into these tables.
+    /// Marks these tables as no longer locked, after rows were written to them.
     pub(super) fn release<'t>(&self, tables: impl Iterator<Item = &'t str>) {
         let mut all = self.all();
         tables.for_each(|table| _ = all.remove(table));

@@ -1,7 +1,7 @@
-//! Numbers as they were written, and as PostgreSQL keeps them. No digit goes through a float that is not
-//! meant for one.
+//! Converts numbers from their text to PostgreSQL's representations. A value passes through a float only if its column
+//! is a float.
 
-/// A whole number; 3.0 and 1e3 are whole, too.
+/// Parses an integer, including forms such as `3.0` and `1e3`.
 pub(super) fn whole(text: &str) -> Option<i64> {
     text.parse().ok().or_else(|| {
         let (mantissa, power) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
@@ -12,7 +12,7 @@ pub(super) fn whole(text: &str) -> Option<i64> {
             return Some(0);
         }
         if let Ok(zeros) = usize::try_from(shift) {
-            // More would be no number of 64 bits.
+            // More than 20 zeros would overflow 64 bits anyway.
             digits.extend(std::iter::repeat_n('0', zeros.min(20)));
         } else {
             let kept = digits.len().checked_sub(usize::try_from(-shift).ok()?)?;
@@ -24,8 +24,8 @@ pub(super) fn whole(text: &str) -> Option<i64> {
     })
 }
 
-/// The server refuses digits that are too many for the type, where a parser makes infinity or zero of
-/// them. Infinity that is meant is a word.
+/// Parses a `double precision` value. Like the server, this rejects a number that is out of range, where Rust's parser
+/// would return infinity or zero. Infinity is accepted only if it is spelled out.
 pub(super) fn double(text: &str) -> Option<f64> {
     let number: f64 = text.parse().ok()?;
     if number.is_normal() {
@@ -44,8 +44,8 @@ pub(super) fn single(number: f64) -> Option<f32> {
     kept.then_some(short)
 }
 
-/// Appends a decimal number as the server keeps it: how many groups of four digits, the power of ten
-/// thousand that the first one stands for, the sign, how many digits are shown after the point, the groups.
+/// Appends a decimal number in the binary format of `numeric`: the number of four-digit groups, the weight of the first
+/// group as a power of 10,000, the sign, the number of digits shown after the point, and then the groups.
 pub(super) fn numeric(text: &str, out: &mut Vec<u8>) -> Option<()> {
     let (negative, size) = match text.as_bytes() {
         [b'-', ..] => (true, &text[1..]),
@@ -73,7 +73,7 @@ pub(super) fn numeric(text: &str, out: &mut Vec<u8>) -> Option<()> {
     };
     let point = mantissa.bytes().position(|b| b == b'.');
     let (whole, fraction) = point.map_or((mantissa, ""), |at| (&mantissa[..at], &mantissa[at + 1..]));
-    // The power of ten of the first digit; what is before it in its group are zeros.
+    // `first` is the power of ten of the first digit. Its group is padded with leading zeros.
     let first = i32::try_from(whole.len()).ok()?.checked_add(power)?.checked_sub(1)?;
     let scale = i32::try_from(fraction.len()).ok()?.checked_sub(power)?.max(0);
     let weight = i16::try_from(first.div_euclid(4)).ok()?;
@@ -103,8 +103,8 @@ pub(super) fn numeric(text: &str, out: &mut Vec<u8>) -> Option<()> {
     Some(())
 }
 
-/// What the server's `numeric` can hold: digits in all (far fewer than it allows, and more than anybody
-/// sends), and digits after the point.
+/// Maximum total number of digits in a `numeric`. This is far fewer than the server allows, and more than any feed
+/// sends. The next constant is the server's limit on digits after the point.
 const NUMERIC_DIGITS: usize = 16_000;
 const NUMERIC_SCALE: i32 = 16_383;
 

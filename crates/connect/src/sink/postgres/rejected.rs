@@ -1,4 +1,4 @@
-//! Records that are kept aside, in the transaction of the batch that they came with.
+//! Stores rejected records, in the same transaction as the batch that they came with.
 
 use tokio_postgres::types::Type;
 
@@ -13,7 +13,8 @@ use crate::{
 
 const KEEP: &str = "INSERT INTO tenure_rejected (flow, lineage, epoch, attempt, seq, error, raw, length)
     SELECT * FROM unnest($1::text[], $2::bigint[], $3::bigint[], $4::bigint[], $5::bigint[], $6::text[], $7::bytea[], $8::bigint[])";
-/// Whatever somebody else has locked is left for the next time; nobody waits here.
+/// Statement that deletes each flow's oldest rejected records. It skips locked rows instead of waiting, and leaves them
+/// for the next cleanup.
 const FORGET_OLD: &str = "DELETE FROM tenure_rejected WHERE id IN (
     SELECT old.id FROM unnest($1::text[]) AS f(flow), LATERAL (
         SELECT id FROM tenure_rejected r WHERE r.flow = f.flow ORDER BY id DESC OFFSET $2 FOR UPDATE SKIP LOCKED) old)";
@@ -53,7 +54,7 @@ pub(super) async fn keep_aside(
         (&lengths as _, number),
     ];
     session.client.execute_typed(KEEP, &values).await?;
-    // To count them costs more than to keep them, so it is done once in a while.
+    // Counting a flow's rejected records costs more than storing them, so old ones are deleted only occasionally.
     flows.retain(|flow| shared.kept.one_more(flow));
     flows.dedup();
     if flows.is_empty() {
@@ -63,7 +64,8 @@ pub(super) async fn keep_aside(
     session.client.execute_typed(FORGET_OLD, &[(&flows, text), (&most, Type::INT8)]).await.map(drop)
 }
 
-/// An error as the database can keep it: it quotes what may be the trouble.
+/// Escapes the characters in an error message that the database cannot store. The message may quote the very value that
+/// was rejected for such a character.
 fn told(error: &str, holds_unicode: bool) -> String {
     let keeps = |c: &char| *c != '\0' && (holds_unicode || c.is_ascii());
     error.chars().map(|c| if keeps(&c) { c.to_string() } else { c.escape_unicode().to_string() }).collect()

@@ -1,4 +1,4 @@
-//! The rows of a batch, on their way into one table.
+//! Sends the rows of a batch to one table.
 
 use std::ops::Range;
 
@@ -16,10 +16,10 @@ use super::{
 };
 use crate::sink::committer::Member;
 
-/// How much data goes to the connection at once.
+/// Number of bytes that are passed to the connection at a time.
 const CHUNK: usize = 256 * 1024;
 
-/// What a table's rows are copied by; none if they are inserted.
+/// Prepares the table's COPY statement. Returns `None` if its rows are written with `INSERT`.
 pub(super) async fn prepare(session: &Session, layout: &Layout) -> Result<Option<Statement>, tokio_postgres::Error> {
     match layout.way {
         Way::Insert(_) => Ok(None),
@@ -27,7 +27,7 @@ pub(super) async fn prepare(session: &Session, layout: &Layout) -> Result<Option
     }
 }
 
-/// Sends them within the transaction under way. What was prepared for it is gone before the transaction ends.
+/// Sends the rows in the open transaction. The prepared COPY statement is closed before the transaction ends.
 pub(super) async fn send(
     session: &Session,
     layout: &Layout,
@@ -38,7 +38,8 @@ pub(super) async fn send(
     if !layout.in_utc {
         return rows.await;
     }
-    // Only for these rows: what else is in the transaction keeps the zone that people know. All leaves at once.
+    // Use UTC only for these rows, so that the rest of the transaction keeps the time zone that users expect. The three
+    // statements are pipelined.
     let set = |zone| session.client.batch_execute(zone);
     let (before, sent, after) =
         join3(set("SET LOCAL TimeZone TO 'UTC'"), rows, set("SET LOCAL TimeZone TO DEFAULT")).await;
@@ -98,7 +99,7 @@ async fn insert(
         let load = &member.what.load;
         for row in member.rows.iter().cloned().flat_map(Range::into_iter) {
             for (at, (cell, takes)) in load.cells(row).zip(&layout.takes).enumerate() {
-                // What does not fit is not among these rows.
+                // This cannot fail, because rows that do not fit have already been excluded.
                 columns.add(at, text_cell(cell, *takes).unwrap_or_default());
             }
         }

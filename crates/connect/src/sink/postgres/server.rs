@@ -7,7 +7,8 @@ use tokio_postgres::Client;
 
 use super::address::{Address, Need};
 
-/// Where a server is, and how it is reached: past hosts that are down, silent or only copies. Never shows its password.
+/// The address of a PostgreSQL server. Connecting skips hosts that are down, unresponsive or read-only. The password is
+/// never displayed.
 pub struct Server(Address);
 
 impl Server {
@@ -25,17 +26,17 @@ impl Server {
         Ok(Server(address.within(host_timeout)))
     }
 
-    /// Logs in under that name, to the server that takes writes. Gives the client, and the task that moves its bytes:
-    /// aborting it closes the connection at once.
+    /// Logs in as `application_name` to the server that accepts writes. Returns the client and a handle to the task
+    /// that drives the connection; aborting the task closes the connection immediately.
     ///
     /// # Errors
-    /// Why no host would do.
+    /// Fails if no host is usable. The message has each host's error.
     pub async fn log_in(&self, application_name: &str) -> Result<(Client, AbortHandle), String> {
         self.0.connect(application_name, Need::Write).await.map_err(|reason| reason.detail)
     }
 }
 
-/// `host:port/database`, for people.
+/// Formats the address as `host:port/database`.
 impl fmt::Display for Server {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)

@@ -1,8 +1,8 @@
 //! One connection to the server, and the transactions on it.
 //!
-//! Between it and the server there may be a pooler that gives each transaction to another of the server's
-//! processes. So nothing outlives a transaction: no setting, no prepared statement, no lock; and who serves
-//! it is asked each time.
+//! The connection may go through a pooler that runs each transaction on a different backend process. Therefore no
+//! setting, prepared statement or lock outlives a transaction, and each transaction queries the process ID of its
+//! backend.
 
 use std::{
     collections::BTreeMap,
@@ -27,53 +27,55 @@ use super::{
     sqlstate::remedy,
 };
 
-/// What a connection is for.
+/// The purpose of a connection, which determines its timeouts and its application name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Purpose {
-    /// Batches. May be ended by a claim that it stands in the way of.
+    /// Writes batches. A claim that this connection blocks may terminate it.
     Write,
-    /// Claims.
+    /// Makes claims.
     Claim,
-    /// Looks, and clearing the way.
+    /// Runs short queries and terminates blocking transactions.
     Aside,
 }
 
-/// A client that is frozen within a transaction is ended by the server after two seconds; one that is gone
-/// is noticed. A server that is slow may work on a batch for minutes.
+/// Timeouts for writers. The server terminates a client that freezes inside a transaction after two seconds, and
+/// detects one that is gone. A slow server may spend minutes on a batch.
 const WRITER: &str = "SET LOCAL idle_in_transaction_session_timeout = '2s'; SET LOCAL statement_timeout = '10min';
     SET LOCAL lock_timeout = '4s';";
-/// Above the two seconds after which the server ends a frozen writer that we may not end.
+/// Timeouts for the claimer. The lock timeout is longer than the two seconds after which the server terminates a frozen
+/// writer, in case we lack the privilege to terminate it.
 const CLAIMER: &str = "SET LOCAL lock_timeout = '2500ms'; SET LOCAL statement_timeout = '10s';";
 const ASIDE: &str = "SET LOCAL statement_timeout = '2s';";
-/// At other levels a fence that moved on is a serialisation failure; at this one it is seen.
+/// Begins a transaction at `READ COMMITTED`, where a changed fence row is visible. At stricter levels it would cause a
+/// serialisation failure.
 const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE;";
-/// A commit counts when it is durable, whatever this user's default is; stronger defaults stay.
+/// Makes commits durable, whatever the role's default for `synchronous_commit` is. A stronger default is kept.
 const DURABLE: &str = "SELECT set_config('synchronous_commit', 'on', true)
     WHERE current_setting('synchronous_commit') IN ('off', 'local', 'remote_write');";
-/// Not known to every version and platform.
+/// Settings that some server versions and platforms do not support.
 const OPTIONAL: [&str; 2] =
     ["SET LOCAL tcp_user_timeout = '5s';", "SET LOCAL client_connection_check_interval = '1s';"];
 
-/// A live connection. Dropping it closes the socket at once.
+/// An open connection. Dropping it closes the socket immediately.
 pub(super) struct Session {
     pub(super) client: Client,
     pub(super) backend: Backend,
     driver: AbortHandle,
     spoiled: AtomicBool,
-    /// True if the database can hold any text.
+    /// Whether the database's encoding is UTF-8, so that it can store any text.
     pub(super) holds_unicode: bool,
-    /// How its transactions begin, without the last statement.
+    /// The SQL that begins each transaction, without the final query for the backend's process ID.
     begin: String,
 }
 
-/// The server's process that serves a session's transaction.
+/// The server process that runs a session's current transaction.
 #[derive(Clone)]
 pub(super) struct Backend {
     pid: Arc<AtomicI32>,
     own: Arc<OwnPids>,
 }
 
-/// The backends that serve this process now, so that it never ends its own.
+/// The backends that are currently serving this process, tracked so that it never terminates its own.
 #[derive(Default)]
 pub(super) struct OwnPids(Mutex<BTreeMap<i32, usize>>);
 
@@ -84,14 +86,15 @@ impl OwnPids {
 }
 
 impl Backend {
-    /// Its process id; none while there is no transaction, or before the server has said who serves it.
+    /// Returns the backend's process ID, or `None` outside a transaction or before the server has reported it.
     pub(super) fn pid(&self) -> Option<i32> {
         Some(self.pid.load(Ordering::Acquire)).filter(|pid| *pid != 0)
     }
 
     fn is(&self, pid: i32) {
         let mut own = self.own.0.lock().unwrap_or_else(PoisonError::into_inner);
-        // A pooler may have given it to another session of ours before this one took note of its end.
+        // Process IDs are reference-counted, because a pooler may give a backend to another of our sessions before this
+        // one has recorded the end of its transaction.
         if let Some(count) = own.get_mut(&self.pid.swap(pid, Ordering::AcqRel)) {
             *count -= 1;
         }
@@ -101,7 +104,7 @@ impl Backend {
         }
     }
 
-    /// The transaction is over.
+    /// Records that the transaction has ended.
     pub(super) fn rests(&self) {
         self.is(0);
     }
@@ -115,7 +118,7 @@ impl Session {
         own: &Arc<OwnPids>,
     ) -> Result<Session, Reason> {
         let (client, driver) = address.connect(&name_for(application_name, purpose), Need::Write).await?;
-        // From here on a failure closes the socket again.
+        // Once the `Session` exists, an early return drops it and closes the socket.
         let backend = Backend { pid: Arc::default(), own: Arc::clone(own) };
         let (spoiled, begin) = (AtomicBool::new(false), BEGIN.to_owned());
         let mut session = Session { client, backend, driver, spoiled, holds_unicode: true, begin };
@@ -133,7 +136,7 @@ impl Session {
             match session.client.batch_execute(&format!("BEGIN; {optional} ROLLBACK")).await {
                 Ok(()) => session.begin.push_str(optional),
                 Err(error) => {
-                    debug!(%error, optional, "the server does not know this setting");
+                    debug!(%error, optional, "the server does not support an optional setting; continuing without it");
                     session.client.batch_execute("ROLLBACK").await.map_err(|error| unreachable(address, &error))?;
                 }
             }
@@ -141,22 +144,22 @@ impl Session {
         Ok(session)
     }
 
-    /// True if nothing more should be sent through it.
+    /// Returns whether the connection is closed or broken, and must not be used again.
     pub(super) fn is_closed(&self) -> bool {
         self.client.is_closed() || self.spoiled.load(Ordering::Acquire)
     }
 
-    /// It may stand, but what is at its other end is not what it should be.
+    /// Marks the connection as broken. It may still be open, but the server's end is not in the expected state.
     pub(super) fn spoil(&self) {
         self.spoiled.store(true, Ordering::Release);
     }
 
-    /// Begins a transaction and learns who serves it.
+    /// Begins a transaction and records the process ID of its backend.
     pub(super) async fn begin(&self) -> Result<(), tokio_postgres::Error> {
         self.begin_with("").await
     }
 
-    /// The same under further settings.
+    /// Like `begin`, but also applies `settings`.
     pub(super) async fn begin_with(&self, settings: &str) -> Result<(), tokio_postgres::Error> {
         let said = self.client.simple_query(&format!("{} {settings} SELECT pg_backend_pid()", self.begin)).await?;
         let pid = said.iter().rev().find_map(|message| match message {
@@ -167,18 +170,18 @@ impl Session {
         Ok(())
     }
 
-    /// If even that fails, the connection is gone, and the next attempt finds out.
+    /// Rolls back the transaction. If that fails, the connection is gone, and the next attempt will notice.
     pub(super) async fn roll_back(&self) {
         let _closed = self.client.batch_execute("ROLLBACK").await;
         self.backend.rests();
     }
 
-    /// One statement in a transaction of its own, in one round trip.
+    /// Runs one statement in its own transaction, in one round trip.
     pub(super) async fn query(&self, sql: &str, values: &Values<'_>) -> Result<Vec<Row>, tokio_postgres::Error> {
         self.query_with("", sql, values).await
     }
 
-    /// The same under further settings.
+    /// Like `query`, but also applies `settings`.
     pub(super) async fn query_with(
         &self,
         settings: &str,
@@ -194,7 +197,7 @@ impl Session {
     }
 }
 
-/// Values with their types, so that no statement has to be prepared.
+/// Statement parameters with their types, so that the statement need not be prepared.
 pub(super) type Values<'v> = [(&'v (dyn ToSql + Sync), Type)];
 
 impl Drop for Session {
@@ -204,8 +207,8 @@ impl Drop for Session {
     }
 }
 
-/// Only writers carry the name that a claim looks for when something stands in its way. The server
-/// keeps 63 bytes.
+/// Returns the application name for a connection. Only writers get the prefix that a blocked claim looks for when it
+/// terminates backends. The server truncates names to 63 bytes.
 fn name_for(application_name: &str, purpose: Purpose) -> String {
     let name = match purpose {
         Purpose::Write => application_name.to_owned(),
@@ -215,13 +218,13 @@ fn name_for(application_name: &str, purpose: Purpose) -> String {
     name.chars().take(63).collect()
 }
 
-/// What to tell a flow whose sink cannot be reached.
+/// Builds the reason for a flow whose sink is unreachable.
 pub(super) fn unreachable(address: &Address, error: &tokio_postgres::Error) -> Reason {
     Reason::new(Code::SinkUnreachable, format!("postgres {address}: {}", spoken(error)))
 }
 
-/// What is wrong and, where somebody knows it, what to do. The library's errors hide the interesting part
-/// in their source.
+/// Formats an error with its SQLSTATE and, if there is one, a hint or remedy. For client errors it includes the source,
+/// where `tokio_postgres` keeps the useful part.
 pub(super) fn spoken(error: &tokio_postgres::Error) -> String {
     use std::error::Error as _;
     let Some(db) = error.as_db_error() else {
@@ -229,7 +232,7 @@ pub(super) fn spoken(error: &tokio_postgres::Error) -> String {
     };
     let mut said = format!("{} ({})", db.message(), db.code().code());
     if let Some(more) = db.hint().or_else(|| remedy(db)) {
-        // Writing to a String cannot fail.
+        // Writing to a `String` cannot fail.
         let _infallible = write!(said, "; {}", more.trim_end_matches('.'));
     }
     said

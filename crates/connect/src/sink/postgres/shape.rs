@@ -1,15 +1,15 @@
-//! The shape of a user's table: the names and types of its columns. Rows are written for one shape, and
-//! enter the table only if it still has it when they are committed.
+//! The shape of a user's table: the names and types of its columns. Rows are encoded for one shape, and are committed
+//! only if the table still has that shape.
 
 use std::fmt::Write as _;
 
 use super::fence::literal;
 
-/// What the check raises begins so. It needs no function in the user's database: a text that is no number,
-/// read as one, ends the transaction and is quoted in the error.
+/// The prefix of the text in the error that the shape check raises. The check needs no function in the user's database:
+/// it casts this text to an integer, which aborts the transaction with an error that quotes the text.
 const CHANGED: &str = "tenure: a table has changed, number ";
 
-/// The shape of the table that the SQL expression `table` names, as SQL.
+/// Returns an SQL expression for the shape of the table that the SQL expression `table` names.
 pub(super) fn of(table: &str) -> String {
     format!(
         "(SELECT string_agg(concat_ws(' ', a.attname, a.atttypid, a.atttypmod, c.relpersistence), ',' ORDER BY a.attnum)
@@ -18,13 +18,13 @@ pub(super) fn of(table: &str) -> String {
     )
 }
 
-/// A statement that raises if one of these tables (its name, its shape) is not as it was. Rows that were
-/// copied hold the table's lock, so that nobody can change it any more before they are committed.
+/// Builds a statement that raises an error if any of these tables, given as (name, shape), has changed. Copying rows
+/// has already locked each table, so it cannot change between this check and the commit.
 pub(super) fn unchanged<'t>(tables: impl Iterator<Item = (&'t str, &'t str)>) -> String {
     let (mut names, mut shapes) = (String::new(), String::new());
     for (name, shape) in tables {
         let comma = if names.is_empty() { "" } else { "," };
-        // Writing to a String cannot fail.
+        // Writing to a `String` cannot fail.
         let _infallible = write!(names, "{comma}{}", literal(name));
         let _infallible = write!(shapes, "{comma}{}", literal(shape));
     }
@@ -39,7 +39,7 @@ pub(super) fn unchanged<'t>(tables: impl Iterator<Item = (&'t str, &'t str)>) ->
     )
 }
 
-/// Which of the tables it was, counted from 0.
+/// Extracts the zero-based index of the changed table from the check's error message.
 pub(super) fn changed(message: &str) -> Option<usize> {
     let (_, number) = message.split_once(CHANGED)?;
     let end = number.find(|c: char| !c.is_ascii_digit()).unwrap_or(number.len());

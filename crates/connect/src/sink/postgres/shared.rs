@@ -1,5 +1,5 @@
-//! What a hub's tasks share: the address, the tables that were found, and one connection more for looking and
-//! for clearing the way while the others are busy.
+//! State shared by a hub's tasks: the address, the known table layouts, and an auxiliary connection that runs queries
+//! and terminates blocking transactions while the other connections are busy.
 
 use std::{
     collections::BTreeMap,
@@ -29,34 +29,37 @@ use super::{
 };
 use crate::{sink::rejected::AsideCounts, world::World};
 
-/// A claim or a batch that waits this long for a lock has its way cleared.
+/// How long a claim or batch waits for a lock before the blocking transactions are terminated.
 const BLOCKED_AFTER: Duration = Duration::from_millis(500);
-/// A batch that has no answer after this long is looked after: batches take milliseconds.
+/// Time after which the watchdog checks on a batch that has no response. A batch normally takes milliseconds.
 const WATCHED_AFTER: Duration = Duration::from_secs(5);
-/// And again after this.
+/// Interval between the watchdog's later checks.
 const WATCHED_EVERY: Duration = Duration::from_secs(2);
-/// To log in has deadlines of its own, for each host; this one is for what is asked right after.
+/// Timeout for opening a session. The login has its own timeout per host; this one also covers the queries that follow
+/// it.
 const OPEN_MAX: Duration = Duration::from_secs(20);
 
-/// Ends backends of Tenure (other than this process's own) that stand in a backend's way and wait for a client
-/// that does not go on. One that works gets out of the way by itself, and one that waits for a standby has
-/// committed already.
+/// Statement that terminates the Tenure backends of other processes that block a given backend while waiting for a
+/// stalled client. Active backends are left alone because they will finish, and a backend that waits for a standby has
+/// already committed.
 const CLEAR: &str = "SELECT a.pid, a.application_name, pg_terminate_backend(a.pid) FROM pg_stat_activity a
     WHERE a.pid = ANY (pg_blocking_pids($1)) AND a.application_name LIKE 'tenure/%' AND a.pid <> ALL ($2)
       AND (a.state IS NULL OR a.wait_event = 'ClientRead')";
-/// What a backend does. Other roles' are not told, and not asked for.
+/// Query for a backend's wait event and state. These are hidden for the backends of other roles, which are never
+/// queried.
 const DOES: &str = "SELECT coalesce(wait_event, ''), coalesce(state, '') FROM pg_stat_activity WHERE pid = $1";
 
-/// A backend, seen from outside.
+/// The state of a backend, as seen from another connection.
 enum Activity {
-    /// It does its work, or waits for that.
+    /// The backend is running a statement. Contains its wait event, if any.
     Works(String),
-    /// It waits for us.
+    /// The backend is waiting for this client.
     Idle,
     Gone,
-    /// Nobody answers.
+    /// The server does not respond.
     Silence,
-    /// We were not let in, or a pooler has no server for us, which says nothing about others.
+    /// The login or the query failed, or a pooler had no free server connection. This says nothing about other
+    /// connections.
     Unknown,
 }
 
@@ -67,10 +70,10 @@ pub(super) struct Shared {
     pub(super) layouts: Layouts,
     pub(super) locked: LockedTables,
     own: Arc<OwnPids>,
-    /// Opened when needed.
+    /// The auxiliary connection, which is opened on demand.
     aside: tokio::sync::Mutex<Option<Session>>,
     told_about_rights: AtomicBool,
-    /// What each writer, and the claimer, waits for, if that takes long.
+    /// For each writer and the claimer, the reason why its current operation is slow, if it is.
     notes: Mutex<[Option<Reason>; WRITERS + 1]>,
     pub(super) kept: AsideCounts,
 }
@@ -95,7 +98,7 @@ impl Shared {
         Reason::new(Code::SinkUnreachable, format!("postgres {}: {detail}", self.address))
     }
 
-    /// Why claims are refused by the server as a whole.
+    /// Builds a `sink_refuses` reason for an error that concerns the whole server.
     pub(super) fn refusal(&self, detail: &str) -> Reason {
         Reason::new(Code::SinkRefuses, format!("postgres {}: {detail}", self.address))
     }
@@ -104,7 +107,9 @@ impl Shared {
         let opening = Session::open(&self.address, &self.application_name, purpose, &self.own);
         tokio::select! {
             opened = opening => opened,
-            () = self.world.sleep(OPEN_MAX) => Err(self.reason("the server lets us in and does not answer")),
+            () = self.world.sleep(OPEN_MAX) => Err(self.reason(
+                "the server accepted the login but does not respond to queries",
+            )),
         }
     }
 
@@ -112,37 +117,46 @@ impl Shared {
         self.notes.lock().unwrap_or_else(PoisonError::into_inner)[writer] = reason;
     }
 
-    /// What somebody waits for.
+    /// Returns the reason why a writer or the claimer is slow, if one is.
     pub(super) fn noted(&self) -> Option<Reason> {
         self.notes.lock().unwrap_or_else(PoisonError::into_inner).iter().flatten().next().cloned()
     }
 
-    /// While the other side of a select waits for the server: says what it waits for, and ends with the reason
-    /// when the server has lost the transaction or does not answer any more. A server that works is waited
-    /// for: to cut it off would only give it the same work again.
+    /// A watchdog to run in a `select!` next to an operation. It records what the backend is waiting for, and completes
+    /// with a reason when the server has lost the transaction or stops responding. A server that is still working gets
+    /// more time, because cancelling would only make it redo the same work.
     pub(super) async fn watch(&self, writer: usize, backend: &Backend) -> Reason {
         self.world.sleep(WATCHED_AFTER).await;
         let (mut waited_for_us, mut was_silent) = (false, false);
         loop {
-            let Some(pid) = backend.pid() else { return self.reason("no answer for 5 s") };
+            let Some(pid) = backend.pid() else { return self.reason("no response for 5 s") };
             match self.ask_about(pid).await {
-                Activity::Silence if was_silent => return self.reason("the server does not answer"),
+                Activity::Silence if was_silent => return self.reason("the server is not responding"),
                 Activity::Silence => {
                     was_silent = true;
                     continue;
                 }
-                Activity::Gone => return self.reason("the server does not know the transaction any more"),
-                Activity::Idle if waited_for_us => return self.reason("what was sent does not arrive"),
+                Activity::Gone => {
+                    return self.reason("the transaction's backend process no longer exists on the server");
+                }
+                Activity::Idle if waited_for_us => {
+                    return self.reason("the server is idle and is not receiving the data that was sent");
+                }
                 Activity::Idle => waited_for_us = true,
                 Activity::Unknown => waited_for_us = false,
                 Activity::Works(event) => {
                     waited_for_us = false;
                     let detail = match event.as_str() {
                         "SyncRep" => {
-                            format!("postgres {} waits for its synchronous standby; is that up?", self.address)
+                            format!(
+                                "postgres {} is waiting for its synchronous standby; check that the standby is running",
+                                self.address
+                            )
                         }
-                        "" => format!("postgres {} is busy with it", self.address),
-                        event => format!("postgres {} is busy with it ({event})", self.address),
+                        "" => format!("postgres {} is still processing the request", self.address),
+                        event => {
+                            format!("postgres {} is still processing the request (wait event {event})", self.address)
+                        }
                     };
                     self.note(writer, Some(Reason::new(Code::SinkSlow, detail)));
                 }
@@ -152,7 +166,7 @@ impl Shared {
         }
     }
 
-    /// What that backend does, as another connection sees it.
+    /// Queries the state of a backend over the auxiliary connection.
     async fn ask_about(&self, pid: i32) -> Activity {
         let ask = async {
             let mut aside = self.aside.lock().await;
@@ -173,8 +187,8 @@ impl Shared {
         }
     }
 
-    /// While the other side of a select waits: any session of Tenure that blocks that backend is ended.
-    /// Never returns.
+    /// Periodically terminates any Tenure session that blocks `backend`. Never returns, so run it in a `select!` next
+    /// to the operation.
     pub(super) async fn clear_the_way(&self, backend: &Backend) {
         loop {
             self.world.sleep(BLOCKED_AFTER).await;
@@ -186,7 +200,9 @@ impl Shared {
             if let Err(error) = cleared
                 && !self.told_about_rights.swap(true, Ordering::Relaxed)
             {
-                warn!(sink = %self.address, %error, "could not end the transactions that stand in the way; they end by their own timeout after 2 s. All nodes should use one role, or roles that are members of pg_signal_backend");
+                warn!(sink = %self.address, %error, "cannot terminate blocking transactions; they will time out \
+                                                     after 2 s instead; use the same role on all nodes, or roles \
+                                                     that are members of pg_signal_backend");
             }
         }
     }
@@ -198,7 +214,7 @@ impl Shared {
         let ended = ended.map_err(|error| self.reason(&spoken(&error)))?;
         for row in &ended {
             let (whose, pid): (String, i32) = (row.get(1), row.get(0));
-            info!(sink = %self.address, whose, pid, "ended a transaction that stood in the way of a claim or a batch");
+            info!(sink = %self.address, whose, pid, "terminated a transaction that was blocking a claim or a batch");
         }
         Ok(())
     }
@@ -210,11 +226,12 @@ impl Shared {
         aside.as_ref().ok_or_else(|| self.reason("not connected"))
     }
 
-    /// The outer error is that of the login.
+    /// Checks over the auxiliary connection that `table` is writable. The outer error is a failed login, and the inner
+    /// result is that of the check.
     pub(super) async fn check(&self, table: &str) -> Result<Result<(), Reason>, Reason> {
         let mut aside = self.aside.lock().await;
         self.opened(&mut aside).await?;
-        // The connection is kept only if the check passes, so that one which hangs is not used again.
+        // The connection is kept only if the check passes, so that a hung connection is not reused.
         let session = aside.take().ok_or_else(|| self.reason("not connected"))?;
         Ok(check_on(&session, self, table).await.inspect(|()| *aside = Some(session)))
     }
@@ -226,7 +243,7 @@ impl Shared {
         match session.query(fence::LOOK, &[(&ids, Type::TEXT_ARRAY)]).await {
             Ok(rows) => Ok(fence::stored(&rows).into_iter().map(|(flow, stored)| (flow, stored.token)).collect()),
             Err(error) => {
-                // Whatever it was, the next look starts anew.
+                // Drop the connection after any error, so that the next query opens a new one.
                 *aside = None;
                 Err(unreachable(&self.address, &error))
             }

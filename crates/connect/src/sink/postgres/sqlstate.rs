@@ -1,79 +1,80 @@
-//! What a server's error means for a batch.
+//! Classifies PostgreSQL errors by SQLSTATE, to decide what happens to the batch.
 
 use tokio_postgres::error::{DbError, Severity};
 
 use super::fence::FENCED;
 
-/// Whose fault it is.
+/// The class of an error, which decides how it is handled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Consequence {
-    /// A fence has moved on.
+    /// A fence row does not have the values that the writer expects.
     Fenced,
-    /// Some row's own: it is kept aside.
+    /// One row caused the error, and is rejected.
     Row,
-    /// One flow's, or not known to be a row's: the flow fails, and nothing is kept aside or passed over.
+    /// One flow caused the error, or the cause is unknown. The flow fails, and no row is rejected or skipped.
     Flow,
-    /// The table's, or our rights to it; every row would be refused.
+    /// The table or our privileges on it caused the error, so every row would fail.
     Table,
-    /// Something is in the table's way and may go away: a lock, a deadlock, a timeout.
+    /// A transient problem with the table: a lock, a deadlock or a timeout.
     InTheWay,
-    /// The server as a whole cannot now: full, read-only, shutting down.
+    /// The whole server is temporarily unavailable: it is full, read-only or shutting down.
     Server,
-    /// The connection is gone, or as good as gone; what happened is not known.
+    /// The connection is lost or unusable, and the outcome is unknown.
     Lost,
 }
 
-/// SQLSTATEs and classes of them; the first line that fits counts. What is in no line fails the flow: to keep
-/// a record aside that was not at fault is to lose it.
+/// Maps SQLSTATEs and their prefixes to error classes. The first match wins. An unlisted code fails the flow, because
+/// rejecting a record that was not at fault would lose it.
 const MEANINGS: &[(&str, Consequence)] = &[
     (FENCED, Consequence::Fenced),
-    // Said by proxies and by databases that speak PostgreSQL's protocol: it may have been committed.
+    // Proxies and PostgreSQL-compatible databases return these when the transaction may have committed.
     ("08007", Consequence::Lost),
     ("40003", Consequence::Lost),
-    // Prepared statements and transactions that are not there: a pooler has given us another server's process.
+    // A missing prepared statement or transaction means that a pooler has switched us to another backend.
     ("26", Consequence::Lost),
     ("42P05", Consequence::Lost),
     ("25P", Consequence::Lost),
-    // The number of columns does not match. (A value in a form that the type does not have, 22P03, is the value's
-    // fault: whether the table has changed is looked at before. PostgreSQL 13 has no infinite `numeric`.)
+    // The number of columns does not match. An invalid binary value (22P03) is a row error instead, because the table
+    // is checked for changes first. For example, PostgreSQL 13 has no infinite `numeric`.
     ("08P01", Consequence::Table),
     ("22P04", Consequence::Table),
     // A value that the column's type cannot hold.
     ("22", Consequence::Row),
-    // A constraint: a key that is there, a NULL where none may be, a check.
+    // A constraint violation: a duplicate key, a NULL in a NOT NULL column, or a failed check.
     ("23", Consequence::Row),
-    // A view's own check.
+    // A violation of a view's `WITH CHECK OPTION`.
     ("44", Consequence::Row),
-    // What a trigger says of a row: RAISE, and queries that find none or too many.
+    // Errors from a trigger: `RAISE`, or a query that found no rows or too many.
     ("P0", Consequence::Row),
     // A value that is too large for an index.
     ("54", Consequence::Row),
-    // A lock was not to be had; a statement took too long, or somebody ended it.
+    // A lock was not available, or the statement timed out or was cancelled.
     ("55P03", Consequence::InTheWay),
     ("55006", Consequence::InTheWay),
     ("57014", Consequence::InTheWay),
     // Deadlocks and serialisation failures.
     ("40", Consequence::InTheWay),
-    // A standby, or a server whose administrator lets nobody write.
+    // The server is a standby, or has been made read-only.
     ("25006", Consequence::Server),
-    // Connections, disks, memory; shutting down and starting up; its files.
+    // Connection errors, a full disk or memory, shutdown and startup, and I/O errors.
     ("08", Consequence::Server),
     ("53", Consequence::Server),
     ("57", Consequence::Server),
     ("58", Consequence::Server),
-    // What it cannot do with this table, and what we may not: no such table or column, rights, a view.
+    // Operations that are unsupported or not permitted on this table: a missing table or column, missing privileges, or
+    // a view.
     ("0A", Consequence::Table),
     ("28", Consequence::Table),
     ("3D", Consequence::Table),
     ("3F", Consequence::Table),
     ("42", Consequence::Table),
     ("55", Consequence::Table),
-    // Damaged files and its own mistakes.
+    // Corrupt files and internal server errors.
     ("F0", Consequence::Table),
     ("XX", Consequence::Table),
 ];
 
-/// The meaning of an error.
+/// Returns the class of an error.
 pub(super) fn verdict(error: &tokio_postgres::Error) -> Consequence {
     let Some(db) = error.as_db_error() else { return Consequence::Lost };
     if is_final(db) {
@@ -81,7 +82,7 @@ pub(super) fn verdict(error: &tokio_postgres::Error) -> Consequence {
     }
     match db.code().code() {
         "23514" if has_no_partition(db) || is_of_another_partition(db) => Consequence::Flow,
-        // A standby refuses to begin a transaction that may write.
+        // A standby returns this error when a read-write transaction is started.
         "0A000" if db.routine().is_some_and(|at| at.contains("read_only") || at.contains("ReadOnly")) => {
             Consequence::Server
         }
@@ -89,12 +90,13 @@ pub(super) fn verdict(error: &tokio_postgres::Error) -> Consequence {
     }
 }
 
-/// The table has no partition for a row. The error is that of a constraint, or of a trigger that raises the same.
+/// Returns whether the table has no partition for a row. The SQLSTATE alone is not enough, because check constraints
+/// and triggers raise the same one.
 fn has_no_partition(db: &DbError) -> bool {
     db.routine() == Some("ExecFindPartition")
 }
 
-/// The flow writes into one partition, and a row belongs to another.
+/// Returns whether the flow writes directly to a partition and a row belongs in another one.
 fn is_of_another_partition(db: &DbError) -> bool {
     db.routine() == Some("ExecPartitionCheckEmitError")
 }
@@ -104,13 +106,13 @@ fn meaning(code: &str) -> Consequence {
     line.map_or(Consequence::Flow, |(_, verdict)| *verdict)
 }
 
-/// True if a lock was waited for in vain.
+/// Returns whether the error is a lock timeout.
 pub(super) fn is_locked(error: &tokio_postgres::Error) -> bool {
     error.code().is_some_and(|code| code.code() == "55P03")
 }
 
-/// After FATAL or PANIC the server closes the connection, and says nothing about a commit that was
-/// under way.
+/// Returns whether the severity is FATAL or PANIC. The server then closes the connection without reporting the outcome
+/// of a commit in progress.
 fn is_final(db: &DbError) -> bool {
     match db.parsed_severity() {
         Some(severity) => matches!(severity, Severity::Fatal | Severity::Panic),
@@ -118,14 +120,17 @@ fn is_final(db: &DbError) -> bool {
     }
 }
 
-/// What a person can do about it, where the server itself does not say.
+/// Returns a remedy for errors that have no hint from the server.
 pub(super) fn remedy(db: &DbError) -> Option<&'static str> {
     Some(match db.code().code() {
         "23505" => {
-            "if the feed repeats records that the table has, `on_conflict: skip` (or `update`) in the sink leaves them out"
+            "if the feed repeats records that are already in the table, set `on_conflict: skip` (or \
+             `update`) in the sink"
         }
-        "23514" if has_no_partition(db) => "add the partition, or a default one; the flow goes on by itself",
-        "23514" if is_of_another_partition(db) => "let the sink name the partitioned table, not one of its partitions",
+        "23514" if has_no_partition(db) => "add the partition, or a default one; the flow then continues automatically",
+        "23514" if is_of_another_partition(db) => {
+            "set the sink's table to the partitioned table, not to one of its partitions"
+        }
         "42501" => {
             "grant the sink's role INSERT on its table, and SELECT, INSERT, UPDATE, DELETE on tenure_flow_fence and \
              tenure_rejected"
@@ -134,8 +139,7 @@ pub(super) fn remedy(db: &DbError) -> Option<&'static str> {
     })
 }
 
-/// The line that the server names in a COPY's error context (`COPY trades, line 17, column x`),
-/// counted from 1.
+/// Returns the one-based line number from the error context of a COPY (`COPY trades, line 17, column x`).
 pub(super) fn named_line(error: &tokio_postgres::Error) -> Option<usize> {
     let context = error.as_db_error()?.where_()?;
     let copy = context.lines().find(|line| line.starts_with("COPY "))?;
@@ -159,6 +163,6 @@ mod tests {
         assert_eq!(["22003", "23502", "P0001", "54000"].map(meaning), [Consequence::Row; 4]);
         assert_eq!(["26000", "42P05", "25P02"].map(meaning), [Consequence::Lost; 3]);
         assert_eq!(["42501", "22P04", "XX000"].map(meaning), [Consequence::Table; 3]);
-        assert_eq!(["ZZ123", "21000", "2F005"].map(meaning), [Consequence::Flow; 3], "what nobody knows");
+        assert_eq!(["ZZ123", "21000", "2F005"].map(meaning), [Consequence::Flow; 3], "unknown codes fail the flow");
     }
 }

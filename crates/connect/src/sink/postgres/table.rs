@@ -1,4 +1,4 @@
-//! The user's table: made if it is missing, read if it is there.
+//! The user's table. It is created if it is missing, and its definition is read from the system catalog.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -25,13 +25,13 @@ use super::{
 };
 use crate::{sink::committer::Target, world::World};
 
-/// What a flow wants of its table.
+/// The table and columns that a flow's document asks for.
 #[derive(Debug)]
 pub(super) struct Wanted {
-    /// Table and columns, for people and as a key.
+    /// The table, its columns and the write options. Used in messages and as a cache key.
     pub(super) key: Arc<str>,
     pub(super) name: Box<str>,
-    /// See [`crate::sink::about`].
+    /// The scope of the flow's position. See [`crate::sink::position_scope`].
     pub(super) about: Box<str>,
     pub(super) quoted: String,
     pub(super) columns: Vec<Box<str>>,
@@ -74,63 +74,65 @@ pub(super) fn quoted(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
-/// How rows go in.
+/// The method by which rows are written to a table.
 #[derive(Debug)]
 pub(super) enum Way {
-    /// Copied, in the server's own form.
+    /// `COPY` in binary format.
     Binary(Vec<Kind>),
-    /// Copied as text, because of a column that only the server can read.
+    /// `COPY` in text format, because the table has a column that only the server can parse.
     Text,
-    /// Inserted by this statement, because a key may be there.
+    /// This `INSERT` statement, because the flow has `on_conflict`.
     Insert(String),
 }
 
-/// A table as it was found.
+/// A table's definition as it was read from the server, and how to write rows to it.
 #[derive(Debug)]
 pub(super) struct Layout {
-    /// Differs each time the table was read, so that rows encoded for different states of a table
-    /// never share a statement.
+    /// The committer's name for this layout. It is different each time the table is read, so that rows encoded for
+    /// different versions of a table never share a statement.
     pub(super) target: Target,
     key: Arc<str>,
     pub(super) name: Box<str>,
-    /// The name as SQL has it.
+    /// The table's name, quoted for SQL.
     pub(super) quoted: String,
-    /// See [`shape`].
+    /// The names and types of the table's columns. See [`shape`].
     pub(super) shape: String,
     pub(super) columns: Vec<Box<str>>,
     pub(super) takes: Vec<Takes>,
     pub(super) way: Way,
     /// The COPY statement.
     pub(super) copy: String,
-    /// The same table for rows that hold a time which only the server can read; only beside [`Way::Binary`].
+    /// A text-format layout of the same table, for batches with a time that only the server can parse. Set only with
+    /// [`LoadMethod::Binary`].
     pub(super) in_words: Option<Arc<Layout>>,
-    /// The server reads times of these rows: those without a zone are UTC.
+    /// Whether the server parses times in these rows. If so, they are sent with the time zone set to UTC.
     pub(super) in_utc: bool,
-    /// An empty text is NULL where a column holds no text.
+    /// Whether an empty string becomes NULL in columns that do not hold text.
     pub(super) empty_as_null: bool,
-    /// What a person should know of the table.
+    /// A warning about the table to show to the user.
     pub(super) remark: Option<Reason>,
-    /// Set once the table was found to be another.
+    /// Set when the table is found to have changed.
     stale: Arc<AtomicBool>,
 }
 
 impl Layout {
-    /// True if the table was changed since it was read.
+    /// Returns whether the table has changed since it was read.
     pub(super) fn is_stale(&self) -> bool {
         self.stale.load(Ordering::Acquire)
     }
 }
 
-/// The tables that were found, until one of them turns out to have changed.
+/// A cache of table layouts. An entry is removed when its table turns out to have changed.
 #[derive(Default)]
 pub(super) struct Layouts {
     known: Mutex<HashMap<Arc<str>, Arc<Layout>>>,
     reads: AtomicU64,
-    /// The tables that were ever there.
+    /// The tables that have been looked up before.
     seen: Mutex<HashSet<String>>,
 }
 
-/// So long somebody may take who puts another table in the place of one: `ALTER TABLE t RENAME`, and then `CREATE`.
+/// How long to wait before recreating a table that has disappeared. The user may be replacing it with `ALTER TABLE t
+/// RENAME` followed by `CREATE TABLE`.
 const REPLACED_WITHIN: Duration = Duration::from_secs(1);
 
 impl Layouts {
@@ -143,7 +145,7 @@ impl Layouts {
         self.read_again(layout);
     }
 
-    /// The next claim reads the table anew: it may have been mended.
+    /// Removes the layout from the cache, so that the next claim reads the table again in case it has been fixed.
     pub(super) fn read_again(&self, layout: &Layout) {
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         if known.get(&layout.key).is_some_and(|newest| newest.target == layout.target) {
@@ -151,7 +153,8 @@ impl Layouts {
         }
     }
 
-    /// Makes or reads the table. `Err(None)`: the connection is at fault, not the table.
+    /// Reads the table's layout, creating the table if it is missing. `Err(None)` means that the connection failed, and
+    /// the table is not at fault.
     pub(super) async fn read(
         &self,
         session: &Session,
@@ -182,25 +185,26 @@ impl Layouts {
 
 pub(super) struct Column {
     name: String,
-    /// As a cast to its type is written, and to its type with length or precision.
+    /// The column's type as written in a cast. `cast` has no length or precision, and `exact` includes them.
     pub(super) cast: String,
     pub(super) exact: String,
     of: SqlType,
 }
 
-/// A table as the catalog has it, at one moment.
+/// A snapshot of a table's definition in the system catalog.
 struct Found {
-    /// None means no table (a table without columns could take nothing either).
+    /// The table's columns. Empty if the table does not exist; a table without columns could not store anything either.
     columns: Vec<Column>,
     shape: String,
-    /// It, or the first partition of it, that a crash of the server empties.
+    /// The name of the table, or of its first partition, that is unlogged and so is emptied by a server crash.
     unlogged: Option<String>,
     is_foreign: bool,
 }
 
 impl Found {
     async fn read(session: &Session, wanted: &Wanted) -> Result<Found, Option<Reason>> {
-        // A domain is what it stands for, down to one level; below that only the server can read it.
+        // A domain is resolved to its base type, one level deep. Values of nested domains are left for the server to
+        // parse.
         let sql = format!(
             "SELECT a.attname::text, format_type(a.atttypid, -1), format_type(a.atttypid, a.atttypmod), b.oid,
                     CASE WHEN t.typtype = 'd' THEN t.typtypmod ELSE a.atttypmod END, coalesce(r.proname::text, ''),
@@ -240,16 +244,16 @@ impl Found {
         })
     }
 
-    /// What a person should know: here rows and position do not stand and fall together.
+    /// Returns a warning if the table's rows and the flow's position cannot be kept atomic.
     fn remark(&self, wanted: &Wanted) -> Option<Reason> {
         let detail = match &self.unlogged {
             Some(table) => format!(
-                "postgres table {table} is unlogged: a crash of the server empties it, and the flow goes on behind what \
-                 was lost; ALTER TABLE {table} SET LOGGED"
+                "postgres table {table} is unlogged: a server crash empties it, and the flow does not read \
+                 the lost records again; run ALTER TABLE {table} SET LOGGED"
             ),
             None if self.is_foreign => format!(
-                "postgres table {} is a foreign one: its rows are committed elsewhere, and a crash in between may lose or \
-                 repeat a batch",
+                "postgres table {} is a foreign table: its rows are committed separately from the flow's \
+                 position, so a crash may lose or duplicate a batch",
                 wanted.name
             ),
             None => return None,
@@ -259,7 +263,8 @@ impl Found {
 }
 
 async fn create(session: &Session, wanted: &Wanted) -> Result<(), Option<Reason>> {
-    // Somebody who writes `Trades` beside a table `trades` means that one: names without quotes are small.
+    // Look for a table whose name differs only in case. A user who writes `Trades` when `trades` exists means that
+    // table, because PostgreSQL folds unquoted names to lower case.
     let other = "SELECT concat(n.nspname || '.', c.relname) FROM pg_class c LEFT JOIN pg_namespace n
            ON n.oid = c.relnamespace AND $1 <> ''
         WHERE c.relkind IN ('r', 'p', 'f', 'v') AND lower(c.relname) = lower($2)
@@ -270,13 +275,13 @@ async fn create(session: &Session, wanted: &Wanted) -> Result<(), Option<Reason>
     let there = session.query(other, &values).await.map_err(|error| blame(wanted, &error))?;
     if let Some(row) = there.first() {
         let detail = format!(
-            "there is no postgres table {}, but there is {}; write it so, or create the other one yourself",
+            "postgres table {} does not exist, but {} does; use that spelling, or create the table yourself",
             wanted.quoted,
             row.get::<_, &str>(0)
         );
         return Err(Some(Reason::new(Code::SinkRefuses, detail)));
     }
-    // Two nodes that make one table at the same moment would trip over each other.
+    // The advisory lock prevents a race between two nodes that create the same table.
     let sql = format!("BEGIN; {PATIENCE} SELECT pg_advisory_xact_lock({SCHEMA_LOCK}); {}; COMMIT", wanted.create);
     let done = session.client.batch_execute(&sql).await;
     if done.is_err() {
@@ -295,7 +300,8 @@ fn layout(wanted: &Wanted, found: Found, key: Option<&Key>, reads: u64) -> Resul
         found.columns.iter().find(|column| column.name == name).ok_or_else(|| {
             let there: Vec<&str> = found.columns.iter().map(|column| column.name.as_str()).collect();
             let detail = format!(
-                "postgres table {} has no column {name:?} (it has {}); add it to the table or change columns",
+                "postgres table {} has no column {name:?} (it has {}); add it to the table or change the \
+                 sink's `columns`",
                 wanted.name,
                 there.join(", ")
             );

@@ -1,9 +1,9 @@
-//! Cells as text that means the same in every session: for tables with a column that only the server can
-//! read, and for rows that are not copied but inserted.
+//! Encodes cells as text whose meaning does not depend on session settings. This is used for tables with a column that
+//! only the server can parse, and for rows that are written with `INSERT` instead of `COPY`.
 //!
-//! What fits, and what it means, is decided as for the binary form, so that a column's neighbours change
-//! nothing about it: a time without a zone is UTC whatever the server's setting is. Times that are written in a way
-//! that only the server knows are left to it.
+//! Values are validated and interpreted as in the binary format, so a column behaves the same whatever other columns
+//! the table has. For example, a time without a zone is UTC regardless of the server's setting. Time formats that only
+//! the server understands are passed through for it to parse.
 
 use std::borrow::Cow;
 
@@ -20,8 +20,8 @@ use crate::{
     sink::rejected::json,
 };
 
-/// Appends one row of COPY's text format: cells parted by tabs, closed by a newline; on an error nothing is
-/// left of it.
+/// Appends one row in COPY's text format: tab-separated cells followed by a newline. On failure, leaves `out` unchanged
+/// and returns the column's index and the error.
 pub(super) fn text_row<'a>(
     row: impl Iterator<Item = Cell<'a>>,
     columns: &[Takes],
@@ -57,7 +57,7 @@ fn escaped(text: &str, out: &mut Vec<u8>) {
     }
 }
 
-/// A cell as the server's type reads it; none is NULL.
+/// Converts a cell to the text input format of its column's type. `None` is NULL.
 pub(super) fn text_cell(cell: Cell<'_>, takes: Takes) -> Result<Option<Cow<'_, str>>, String> {
     if cell == Cell::Null {
         return Ok(None);
@@ -70,14 +70,14 @@ pub(super) fn text_cell(cell: Cell<'_>, takes: Takes) -> Result<Option<Cow<'_, s
     }
 }
 
-/// What only the server can read.
+/// Passes through a value that only the server can parse.
 fn any(cell: Cell<'_>) -> Result<Cow<'_, str>, String> {
     let text = plain(cell);
-    // The server says so of all that it reads as text; a NUL would end the line that it is in.
-    if text.contains('\0') { Err(format!("{} holds a NUL character", shown(cell))) } else { Ok(text) }
+    // The server rejects NUL in any text input, and in COPY it would cut the line short.
+    if text.contains('\0') { Err(format!("{} contains a NUL character", shown(cell))) } else { Ok(text) }
 }
 
-/// The same for text with dates. Only those with two readings are left as they are.
+/// Like `any`, but first rewrites dates in the text to ISO format. Ambiguous dates are left as they are.
 fn with_dates(cell: Cell<'_>) -> Result<Cow<'_, str>, String> {
     match words(cell).and_then(|text| dates::read(text, None)) {
         Some(Reading::Iso(iso)) => any(Cell::Text(&iso)).map(|text| text.into_owned().into()),
@@ -90,12 +90,12 @@ fn is_time(kind: Kind) -> bool {
     matches!(kind, Kind::Timestamp | Kind::TimestampTz | Kind::Date)
 }
 
-/// True if the server may know this way to write a time.
+/// Returns whether the cell may be a time in a format that only the server can parse.
 pub(super) fn is_for_the_server(cell: Cell<'_>, kind: Kind) -> bool {
     is_time(kind) && words(cell).is_some_and(timestamp::may_be_one)
 }
 
-/// A date in the cell whose day and month the server tells apart by its `DateStyle` alone.
+/// Returns the cell's text if it contains a date whose day and month depend on the server's `DateStyle`.
 pub(super) fn ambiguous_date(cell: Cell<'_>, takes: Takes) -> Option<&str> {
     let has_dates = match takes {
         Takes::One(kind) | Takes::Array(Some(kind)) => is_time(kind),
@@ -106,7 +106,7 @@ pub(super) fn ambiguous_date(cell: Cell<'_>, takes: Takes) -> Option<&str> {
     (has_dates && dates::read(text, None) == Some(Reading::Ambiguous)).then_some(text)
 }
 
-/// Text without its quotes, everything else as it was written.
+/// Returns a string's contents without quotes, and any other cell as JSON.
 fn plain(cell: Cell<'_>) -> Cow<'_, str> {
     if let Cell::Text(text) = cell { text.into() } else { json(cell) }
 }
@@ -115,7 +115,7 @@ fn one(cell: Cell<'_>, kind: Kind) -> Result<Cow<'_, str>, String> {
     if let Err(wrong) = binary_cell(cell, kind, &mut Vec::new()) {
         return if is_for_the_server(cell, kind) { with_dates(cell) } else { Err(wrong) };
     }
-    // It fits, so each of these is there.
+    // The value has been validated, so none of these conversions fails.
     let text = match kind {
         Kind::Bool => boolean(cell).map(|b| b.to_string().into()),
         Kind::Int2 | Kind::Int4 | Kind::Int8 => integer(cell).map(|i| i.to_string().into()),
@@ -133,7 +133,8 @@ fn one(cell: Cell<'_>, kind: Kind) -> Result<Cow<'_, str>, String> {
     text.ok_or_else(|| format!("{} is not {}", shown(cell), kind.wants()))
 }
 
-/// A JSON array as the server writes arrays: `{1,NULL,"a b"}`. A text is taken for one that is written so.
+/// Converts a JSON array to PostgreSQL's array syntax, such as `{1,NULL,"a b"}`. A string is assumed to be in that
+/// syntax already.
 fn array(cell: Cell<'_>, kind: Option<Kind>) -> Result<Cow<'_, str>, String> {
     match cell {
         Cell::Text(text) if kind.is_some_and(is_time) && text.trim_ascii_start().starts_with('{') => with_dates(cell),
@@ -149,7 +150,7 @@ fn array(cell: Cell<'_>, kind: Option<Kind>) -> Result<Cow<'_, str>, String> {
 
 fn items(json: &str, kind: Option<Kind>, out: &mut String) -> Result<(), String> {
     let all: Vec<&RawValue> = serde_json::from_str(json).map_err(|error| format!("not an array: {error}"))?;
-    // An array in an array of JSON is a value; elsewhere it is one more dimension.
+    // In an array of JSON values, a nested array is one value. For any other element type it is another dimension.
     let nests = !matches!(kind, Some(Kind::Json | Kind::Jsonb));
     let takes = kind.map_or(Takes::Any, Takes::One);
     out.push('{');
@@ -218,7 +219,7 @@ mod tests {
         assert_eq!(array("[]", text).unwrap(), "{}");
         let noon = text_cell(Cell::Json(r#"["2026-07-01 12:00"]"#), Takes::Array(Some(Kind::TimestampTz)));
         assert_eq!(noon.unwrap().unwrap(), r#"{"2026-07-01 12:00:00+00"}"#);
-        assert!(array(r#"[1,"x"]"#, Kind::Int4).unwrap_err().contains("\"x\" is not a whole number"));
+        assert!(array(r#"[1,"x"]"#, Kind::Int4).unwrap_err().contains("\"x\" is not a 32-bit integer"));
         let whole = Takes::Array(Some(Kind::Int4));
         assert_eq!(text_cell(Cell::Text("{1,2}"), whole).unwrap().unwrap(), "{1,2}");
         assert!(text_cell(Cell::Number("1"), whole).is_err());
@@ -231,7 +232,8 @@ mod tests {
         for known in ["2026/07/01 12:00", "Wed, 01 Jul 2026 12:00:00 GMT", "20260701T120000Z", "2026-07-01 2:00 PM"] {
             assert_eq!(time(known).unwrap(), known);
         }
-        // A refusal by the server costs more, and these are what feeds send for nothing.
+        // These are rejected locally, because feeds commonly send them for a missing value and a server error costs
+        // more.
         for unfit in ["", "n/a", "0000-00-00 00:00:00", "2026-02-30", "1782907200", "1\0"] {
             assert!(time(unfit).is_err(), "{unfit:?}");
         }
@@ -263,7 +265,7 @@ mod tests {
             let cells: Vec<&[u8]> = out[..out.len() - 1].split(|b| *b == b'\t').collect();
             prop_assert_eq!(cells.len(), row.len());
             for (cell, written) in row.iter().zip(cells) {
-                prop_assert_eq!(written == &b"\\N"[..], *cell == Cell::Null, "nothing else is taken for NULL");
+                prop_assert_eq!(written == &b"\\N"[..], *cell == Cell::Null, "only NULL is written as the NULL marker");
             }
         }
     }

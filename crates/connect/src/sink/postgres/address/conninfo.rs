@@ -1,34 +1,35 @@
-//! A connection string, taken apart: both of libpq's forms, as people have them in files and variables.
+//! Parses a connection string in either of libpq's formats (URL or key/value pairs), as it is typically found in files
+//! and environment variables.
 //!
-//! No error shows a piece of the string, except the name of a parameter that cannot be one of a password.
+//! No error shows any part of the string, except a parameter name that cannot be part of a password.
 
 use std::collections::BTreeMap;
 
 use percent_encoding::percent_decode_str;
 
-/// What a URL's own characters have to be within a user's name or a password.
-const ESCAPES: &str = "the connection string holds an `@`, `/`, `?` or `#` where it can be a piece of the password; \
-    write `@` as %40, `/` as %2F, `?` as %3F, `#` as %23 and `%` as %25";
+/// The error for URL delimiters that must be percent-encoded in a user name or password.
+const ESCAPES: &str = "the connection string contains an `@`, `/`, `?` or `#` that may be part of the password; \
+                       write `@` as %40, `/` as %2F, `?` as %3F, `#` as %23 and `%` as %25";
 const UNREADABLE: &str =
-    "the connection string cannot be read; write postgres://user@host:5432/database?sslmode=require";
+    "cannot parse the connection string; expected the form postgres://user@host:5432/database?sslmode=require";
 
-/// What a parameter of libpq's is here.
+/// How a libpq parameter is handled.
 enum Meaning {
     Used,
-    /// Changes nothing for a sink: it names its connections itself, sends UTF-8, notices a silent server by
-    /// its own deadlines, and needs the one host that takes writes.
+    /// Accepted and ignored. A sink names its own connections, sends UTF-8, detects an unresponsive server with its own
+    /// timeouts, and needs the one host that accepts writes.
     Idle,
-    /// Changes nothing with these values, and cannot be kept with others.
+    /// Ignored if it has one of these values. Other values are not supported.
     Harmless(&'static [&'static str]),
-    /// Cannot be kept, and why.
+    /// Not supported. Contains the explanation for the user.
     Refused(&'static str),
 }
 
 use Meaning::{Harmless, Idle, Refused, Used};
 
-const NOT_READ: &str = "that file is not read here; write what it says into the connection string";
-const NOT_CHECKED: &str = "this cannot be checked here";
-const NO_OAUTH: &str = "OAuth is not spoken here";
+const NOT_READ: &str = "service files are not supported; put their settings in the connection string";
+const NOT_CHECKED: &str = "this check is not supported";
+const NO_OAUTH: &str = "OAuth is not supported";
 
 /// libpq's parameters, and our own `aws_iam` and `aws_region`.
 static KNOWN: [(&str, Meaning); 54] = [
@@ -62,11 +63,11 @@ static KNOWN: [(&str, Meaning); 54] = [
     ("passfile", Used),
     ("password", Used),
     ("port", Used),
-    ("replication", Refused("a sink writes tables")),
+    ("replication", Refused("a sink writes to tables and cannot use a replication connection")),
     ("require_auth", Refused(NOT_CHECKED)),
     ("requirepeer", Refused(NOT_CHECKED)),
-    ("scram_client_key", Refused("give the password")),
-    ("scram_server_key", Refused("give the password")),
+    ("scram_client_key", Refused("SCRAM keys are not supported; use a password")),
+    ("scram_server_key", Refused("SCRAM keys are not supported; use a password")),
     ("service", Refused(NOT_READ)),
     ("servicefile", Refused(NOT_READ)),
     ("ssl_max_protocol_version", Harmless(&["TLSv1.3"])),
@@ -74,13 +75,16 @@ static KNOWN: [(&str, Meaning); 54] = [
     ("sslcert", Used),
     ("sslcertmode", Harmless(&["allow"])),
     ("sslcompression", Idle),
-    ("sslcrl", Refused("revocation lists are not read here")),
-    ("sslcrldir", Refused("revocation lists are not read here")),
+    ("sslcrl", Refused("certificate revocation lists are not supported")),
+    ("sslcrldir", Refused("certificate revocation lists are not supported")),
     ("sslkey", Used),
     ("sslkeylogfile", Idle),
     ("sslmode", Used),
     ("sslnegotiation", Used),
-    ("sslpassword", Refused("decrypt the key: openssl pkey -in client.key -out plain.key")),
+    (
+        "sslpassword",
+        Refused("encrypted keys are not supported; decrypt the key with: openssl pkey -in client.key -out plain.key"),
+    ),
     ("sslrootcert", Used),
     ("sslsni", Used),
     ("target_session_attrs", Used),
@@ -88,16 +92,16 @@ static KNOWN: [(&str, Meaning); 54] = [
     ("user", Used),
 ];
 
-/// What a connection string gives, by libpq's names. What is empty was not given.
+/// The parameters of a connection string, under libpq's names. An empty value counts as not set.
 #[derive(Default)]
 pub(super) struct Given {
     texts: BTreeMap<&'static str, String>,
-    /// Need not be text.
+    /// The password, which need not be valid UTF-8.
     pub(super) password: Option<Vec<u8>>,
 }
 
 impl Given {
-    /// Reads either form.
+    /// Parses a connection string in URL or key/value format.
     pub(super) fn read(text: &str) -> Result<Given, String> {
         let text = bare(text);
         match text.split_once("://") {
@@ -112,7 +116,8 @@ impl Given {
         self.texts.get(name).map(String::as_str)
     }
 
-    /// One of the values that it can have; none if it was not given.
+    /// Looks up the value of the parameter `name` in `values`. Returns `None` if the parameter is not set, and an error
+    /// if its value is not listed.
     pub(super) fn one_of<T: Copy>(&self, name: &str, values: &[(&str, T)]) -> Result<Option<T>, String> {
         let Some(given) = self.get(name) else { return Ok(None) };
         let found = values.iter().find(|(value, _)| *value == given);
@@ -120,17 +125,17 @@ impl Given {
         found.map(|(_, meaning)| Some(*meaning)).ok_or_else(|| none_of(name, &names()))
     }
 
-    /// The parts of a list such as `host=a,b`.
+    /// Splits a comma-separated parameter such as `host=a,b` into its items.
     pub(super) fn list(&self, name: &str) -> Vec<&str> {
         self.get(name).map(|list| list.split(',').map(str::trim).collect()).unwrap_or_default()
     }
 
-    /// The last of several values counts, as with libpq. `shown`: the name, if it is known to be none of a
-    /// password's characters.
+    /// Sets a parameter. If it is repeated, the last value wins, as in libpq. `shown` is true if the name cannot be
+    /// part of a password, and so may appear in an error.
     fn put(&mut self, name: &str, value: Vec<u8>, shown: bool) -> Result<(), String> {
         let Some((name, meaning)) = KNOWN.iter().find(|(known, _)| *known == name) else {
             return Err(if shown && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_') {
-                format!("the connection string has a parameter that PostgreSQL does not know: {name}")
+                format!("unknown parameter in the connection string: {name}")
             } else {
                 UNREADABLE.to_owned()
             });
@@ -140,7 +145,7 @@ impl Given {
             Idle => {}
             Harmless(values) if values.iter().any(|harmless| value == harmless.as_bytes()) => {}
             Harmless(values) => return Err(none_of(name, values)),
-            Refused(why) => return Err(format!("the connection string has the parameter {name}: {why}")),
+            Refused(why) => return Err(format!("cannot use the connection string parameter {name}: {why}")),
             Used if *name == "password" => self.password = Some(value),
             Used => {
                 let value = String::from_utf8(value).map_err(|_| format!("{name} is not UTF-8"))?;
@@ -152,10 +157,10 @@ impl Given {
 }
 
 fn none_of(name: &str, values: &[&str]) -> String {
-    format!("{name} can only be {} here", values.join(", "))
+    format!("{name} must be one of: {}", values.join(", "))
 }
 
-/// Without what an editor, a shell or an `.env` file has put around it.
+/// Strips the whitespace, byte order mark and quotes that an editor, a shell or an `.env` file may have added.
 fn bare(text: &str) -> &str {
     let trimmed = |text| str::trim_matches(text, |c: char| c.is_whitespace() || c == '\u{feff}');
     let text = trimmed(text);
@@ -163,7 +168,7 @@ fn bare(text: &str) -> &str {
     unquoted('"').or_else(|| unquoted('\'')).unwrap_or(text)
 }
 
-/// `user:password@host:port,host:port/database?name=value&name=value`
+/// Parses the part of a URL after the scheme: `user:password@host:port,host:port/database?name=value&name=value`.
 fn of_url(rest: &str) -> Result<Given, String> {
     let mut given = Given::default();
     let (credentials, rest) = credentials(rest)?;
@@ -176,13 +181,13 @@ fn of_url(rest: &str) -> Result<Given, String> {
     let (hosts, database) = place.split_once('/').unwrap_or((place, ""));
     let (hosts, ports): (Vec<&str>, Vec<&str>) = hosts.split(',').map(host_and_port).unzip();
     given.put("host", decoded(&hosts.join(",")), true)?;
-    // Commas alone: none was given, and `port` may follow.
+    // If there are only commas, no host has a port, and a `port` parameter may follow.
     let ports = ports.join(",");
     given.put("port", decoded(if ports.contains(|c| c != ',') { &ports } else { "" }), true)?;
     given.put("dbname", decoded(database), true)?;
     let mut shown = true;
     for parameter in parameters.split('&').filter(|parameter| !parameter.is_empty()) {
-        // As Java writes it.
+        // JDBC URLs use `ssl=true` for this.
         let parameter = if parameter == "ssl=true" { "sslmode=require" } else { parameter };
         let (name, value) = parameter.split_once('=').ok_or(UNREADABLE)?;
         let name = String::from_utf8_lossy(&decoded(name)).into_owned();
@@ -192,8 +197,8 @@ fn of_url(rest: &str) -> Result<Given, String> {
     Ok(given)
 }
 
-/// What stands before the `@`, and what follows. A password with an `@` of its own would show its end as
-/// the host's name, so there may be one only; and that one must not belong to a path or a parameter.
+/// Splits a URL at the `@` into the credentials and the rest. Only one `@` is allowed, because the end of a password
+/// that contains one would be shown as the host name. The `@` must also not belong to the path or a parameter.
 fn credentials(rest: &str) -> Result<(Option<&str>, &str), String> {
     match rest.split_once('@') {
         None => Ok((None, rest)),
@@ -202,8 +207,9 @@ fn credentials(rest: &str) -> Result<(Option<&str>, &str), String> {
     }
 }
 
-/// `host/database?user=me` before an `@`, and not `user:pass/word`: what ends at the first of these
-/// characters has a port's number, or none.
+/// Returns whether the text before an `@` could be an address such as `host/database?user=me`, rather than credentials
+/// such as `user:pass/word`. It could if it contains `/`, `?` or `#`, and every host before that character has a
+/// numeric port or none.
 fn may_be_a_place(before: &str) -> bool {
     let Some(end) = before.find(['/', '?', '#']) else { return false };
     before[..end].split(',').all(|host| host_and_port(host).1.bytes().all(|byte| byte.is_ascii_digit()))
@@ -216,20 +222,20 @@ fn host_and_port(text: &str) -> (&str, &str) {
     }
 }
 
-/// `%40` is `@`. A `%` that begins no such thing is itself.
+/// Percent-decodes `text`, so that `%40` becomes `@`. A `%` that does not start an escape is kept.
 fn decoded(text: &str) -> Vec<u8> {
     percent_decode_str(text).collect()
 }
 
-/// `host=h password='it\'s'`
+/// Parses the key/value format, such as `host=h password='it\'s'`.
 fn of_pairs(text: &str) -> Result<Given, String> {
     let pairs = pairs(text).ok_or(UNREADABLE)?;
     let mut given = Given::default();
-    // Something else altogether, such as a password alone, is not shown either.
+    // If no parameter is known, the text may be something else, such as a bare password, so errors must not quote it.
     let mut shown = pairs.iter().any(|(name, _)| KNOWN.iter().any(|(known, _)| known == name));
     for (name, value) in pairs {
         given.put(&name, value.into_bytes(), shown)?;
-        // What follows a password without quotes may be the rest of it.
+        // The text after an unquoted password may be the rest of that password.
         shown &= name != "password";
     }
     Ok(given)
@@ -247,7 +253,7 @@ fn pairs(text: &str) -> Option<Vec<(String, String)>> {
     Some(pairs)
 }
 
-/// A value, and what follows it. A backslash takes the next character as it is.
+/// Parses one value, and returns it with the remaining text. A backslash escapes the next character.
 fn value(text: &str) -> Option<(String, &str)> {
     let inner = text.strip_prefix('\'');
     let (quoted, text) = (inner.is_some(), inner.unwrap_or(text));

@@ -1,7 +1,7 @@
-//! The way to a server that takes writes: past hosts that are down, silent or only copies.
+//! Connects to a server that accepts writes, skipping hosts that are down, unresponsive or read-only.
 //!
-//! Everything up to the end of the login is under one deadline for each host. A server whose processes hang
-//! still accepts connections, since its kernel does that, and answers probes; only a deadline tells.
+//! For each host, a single timeout covers everything up to the end of the login. If a server's processes hang, its
+//! kernel still accepts connections and acknowledges keepalive probes, so only a timeout detects the problem.
 
 use std::{
     net::SocketAddr,
@@ -32,27 +32,27 @@ use tracing::debug;
 use super::{Address, Host, HostKind, PATIENCE, Wanted, password::Passwords, refuses};
 use crate::{attempts::first_of, certificate, sink::postgres::session::spoken};
 
-/// A peer that acknowledges nothing for this long is gone.
+/// TCP keepalive idle time and user timeout. A peer that acknowledges nothing for this long is considered dead.
 const SILENT_MAX: Duration = Duration::from_secs(5);
-/// A host that has not answered after this long is no longer waited for alone.
+/// Maximum time to wait for one host before the next host is tried in parallel.
 const HEAD_START_MAX: Duration = Duration::from_secs(1);
 
-/// What a connection is for.
+/// The kind of access that a connection needs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::sink::postgres) enum Need {
-    /// A server that takes writes, and no other.
+    /// Only a server that accepts writes will do.
     Write,
-    /// Rather that one; a copy will do.
+    /// A server that accepts writes is preferred, but a standby will do.
     Read,
 }
 
-/// A logged-in client, and what moves its bytes. Dropping both closes the socket.
+/// A logged-in client, and the future that drives its connection. Dropping both closes the socket.
 type LoggedIn = (Client, Pin<Box<dyn Future<Output = ()> + Send>>);
 
-/// Why a host will not do.
+/// The error for a host that cannot be used.
 struct Refusal {
     why: String,
-    /// True if it answers and takes no writes.
+    /// Whether the host is reachable but read-only.
     reads: bool,
 }
 
@@ -62,12 +62,12 @@ impl Refusal {
     }
 }
 
-/// Who logs in how, and what for.
+/// The settings for one login: credentials, TLS, the required kind of server, and the timeout.
 struct Login {
     config: Config,
     passwords: Passwords,
     tls: MakeRustlsConnect,
-    /// With or without encryption, in this order.
+    /// The TLS modes to try, in order.
     ways: &'static [SslMode],
     wanted: Wanted,
     patience: Duration,
@@ -81,9 +81,11 @@ struct Target<'a> {
 }
 
 impl Address {
-    /// Logs in under that name. Gives the client, and the task that moves its bytes: aborting it closes the
-    /// socket at once. Takes no longer than twice the patience for one host, however many there are; and the
-    /// same again if only a copy is found. Fetching AWS credentials for an IAM token comes on top of that.
+    /// Connects and logs in as `application_name`. Returns the client and a handle to the task that drives the
+    /// connection; aborting the task closes the socket immediately.
+    ///
+    /// Takes at most twice the per-host timeout, however many hosts there are, and as long again if only a standby is
+    /// found. Fetching AWS credentials for an IAM token takes additional time.
     pub(in crate::sink::postgres) async fn connect(
         &self,
         application_name: &str,
@@ -99,7 +101,8 @@ impl Address {
         Ok((client, tokio::spawn(driver).abort_handle()))
     }
 
-    /// True if the host that was there last still lets people in. A pooler does without any server behind it.
+    /// Returns whether the most recently used host still accepts logins. A connection pooler accepts them even if no
+    /// server is behind it.
     pub(in crate::sink::postgres) async fn is_anybody_there(&self) -> bool {
         let Ok(login) = self.login("tenure-looks").await else { return false };
         let login = Login { wanted: Wanted::Any, ..login };
@@ -112,7 +115,7 @@ impl Address {
         config.application_name(application_name);
         let tls = Arc::clone(&self.tls);
         let read = tokio::task::spawn_blocking(move || tls.connector()).await;
-        let tls = read.unwrap_or_else(|gone| Err(format!("reading certificates: {gone}"))).map_err(refuses)?;
+        let tls = read.unwrap_or_else(|gone| Err(format!("cannot read the certificates: {gone}"))).map_err(refuses)?;
         let passwords = self.passwords().await.map_err(|why| self.unreachable(&[(0, Refusal::new(why))]))?;
         Ok(Login {
             config,
@@ -151,7 +154,8 @@ impl Address {
 }
 
 impl Login {
-    /// So short that the last of so many begins before the first one's time is over.
+    /// Returns the delay between attempts on `count` hosts. It is short enough that the last attempt starts before the
+    /// first one times out.
     fn head_start(&self, count: usize) -> Duration {
         (self.patience / count.max(1) as u32).min(HEAD_START_MAX)
     }
@@ -159,7 +163,11 @@ impl Login {
     async fn within_patience(&self, target: Target<'_>) -> Result<LoggedIn, Refusal> {
         let accepted = AtomicBool::new(false);
         timeout(self.patience, self.at(target, &accepted)).await.unwrap_or_else(|_| {
-            let what = if accepted.into_inner() { "it accepts connections and does not answer" } else { "no answer" };
+            let what = if accepted.into_inner() {
+                "the server accepted the connection but did not respond"
+            } else {
+                "no response"
+            };
             Err(Refusal::new(format!("{what} within {:?}", self.patience)))
         })
     }
@@ -171,7 +179,7 @@ impl Login {
                 let socket = directory.join(format!(".s.PGSQL.{}", host.port));
                 let stream = UnixStream::connect(socket).await.map_err(Refusal::new)?;
                 accepted.store(true, Ordering::Relaxed);
-                // Nobody listens in between, and PostgreSQL encrypts nothing here.
+                // A Unix socket cannot be intercepted, and PostgreSQL does not support TLS on one.
                 let logged_in = self.over(stream, target, SslMode::Disable).await;
                 return suited(logged_in.map_err(|error| Refusal::new(self.failure(&error)))?, self.wanted).await;
             }
@@ -248,15 +256,15 @@ where
 {
     while let Some(message) = std::future::poll_fn(|cx| connection.poll_message(cx)).await {
         match message {
-            Ok(AsyncMessage::Notice(notice)) => debug!(%notice, "from the server"),
+            Ok(AsyncMessage::Notice(notice)) => debug!(%notice, "received a notice from PostgreSQL"),
             Ok(_) => {}
-            // A call that waits for an answer is told by the client's side.
-            Err(error) => return debug!(%error, "a connection ended"),
+            // Pending requests get their own error from the client, so logging is enough here.
+            Err(error) => return debug!(%error, "connection to PostgreSQL was closed"),
         }
     }
 }
 
-/// The connection, if the server is what is wanted.
+/// Returns the connection if the server is of the `wanted` kind, and an error otherwise.
 async fn suited((client, mut driver): LoggedIn, wanted: Wanted) -> Result<LoggedIn, Refusal> {
     let (question, unsuited) = match wanted {
         Wanted::Any => return Ok((client, driver)),
@@ -265,23 +273,26 @@ async fn suited((client, mut driver): LoggedIn, wanted: Wanted) -> Result<Logged
     };
     let answer = tokio::select! {
         answer = client.simple_query(question) => answer,
-        () = &mut driver => return Err(Refusal::new("it closed the connection after the login")),
+        () = &mut driver => return Err(Refusal::new("the server closed the connection after the login")),
     };
     let answers = match answer {
         Ok(answers) => answers,
-        // A server that does not know the question has no copies of this kind.
+        // A server that does not support this query has no standbys of this kind.
         Err(error) if error.as_db_error().is_some() => return Ok((client, driver)),
         Err(error) => return Err(Refusal::new(told(&error))),
     };
     let is_unsuited =
         |answer: &SimpleQueryMessage| matches!(answer, SimpleQueryMessage::Row(row) if row.get(0) == Some(unsuited));
     match answers.iter().any(is_unsuited) {
-        true => Err(Refusal { why: "it takes no writes: a standby, or read-only".to_owned(), reads: true }),
+        true => Err(Refusal {
+            why: "the server does not accept writes: it is a standby or read-only".to_owned(),
+            reads: true,
+        }),
         false => Ok((client, driver)),
     }
 }
 
-/// Small messages go at once, and a peer that is gone is noticed.
+/// Configures the socket to send small messages immediately and to detect a dead peer.
 fn attentive(stream: &TcpStream) -> std::io::Result<()> {
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;
@@ -291,10 +302,10 @@ fn attentive(stream: &TcpStream) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Whether the same could go well with encryption, or without. Not for a wrong password: it would be sent
-/// once more, in the clear.
+/// Returns whether the login might succeed with the other TLS mode. This is false for a wrong password, because a retry
+/// would send the password again, unencrypted.
 fn is_about_encryption(error: &tokio_postgres::Error) -> bool {
-    // No entry in pg_hba.conf; and what poolers say.
+    // 28000 means that no entry in `pg_hba.conf` matches. Connection poolers report class 08.
     error.code().is_none_or(|code| code.code() == "28000" || code.code().starts_with("08"))
 }
 

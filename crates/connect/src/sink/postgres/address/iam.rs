@@ -5,10 +5,10 @@ use tokio::task::spawn_blocking;
 
 use super::{Host, HostKind, conninfo::Given};
 
-/// What tokens are signed for.
+/// The user and region that IAM tokens are signed for.
 pub(super) struct Iam {
     user: String,
-    /// `aws_region`.
+    /// The value of the `aws_region` parameter.
     region: Option<String>,
 }
 
@@ -19,7 +19,7 @@ pub(super) struct Signer {
 }
 
 impl Iam {
-    /// None if the connection string does not ask for IAM authentication.
+    /// Reads the IAM settings from the connection string. Returns `None` if it does not enable IAM authentication.
     pub(super) fn asked(given: &Given, hosts: &[Host]) -> Result<Option<Iam>, String> {
         let region = given.get("aws_region").map(str::to_owned);
         if given.one_of("aws_iam", &[("true", true), ("false", false)])? != Some(true) {
@@ -35,11 +35,11 @@ impl Iam {
         Ok(Some(Iam { user: user.to_owned(), region }))
     }
 
-    /// A new token for each host, in their order.
+    /// Signs a new token for each host, in the order of `hosts`.
     pub(super) async fn tokens(&self, hosts: &[Host]) -> Result<(Vec<String>, Signer), String> {
         let region = |host: &Host| self.region.clone().or_else(|| rds::region_of_host(&host.name));
         let asked: Vec<Option<String>> = hosts.iter().map(region).collect();
-        // Both the profile and the certificate authorities are in files.
+        // This blocks, because the AWS profile and the certificate authorities are read from files.
         let (provider, regions) = spawn_blocking(move || {
             let environment = Environment::of_this_process();
             let regions = asked.iter().map(|region| environment.region(region.as_deref()));
@@ -58,7 +58,7 @@ impl Iam {
 }
 
 impl Signer {
-    /// The server rejected a token. The keys may have been replaced, so the provider looks for them again.
+    /// Reports that the server rejected a token. The AWS keys may have been rotated, so the provider loads them again.
     pub(super) fn rejected(&self) {
         self.provider.refused(&self.credentials);
     }

@@ -1,5 +1,4 @@
-//! Where a PostgreSQL sink is, and how it is reached: the connection string, TLS, and the way to the one
-//! server that takes writes.
+//! The address of a PostgreSQL sink: the connection string, TLS, and the search for the server that accepts writes.
 
 mod conninfo;
 mod dial;
@@ -27,42 +26,42 @@ use tokio_postgres::{
 pub(super) use self::dial::Need;
 use self::{conninfo::Given, iam::Iam, password::PasswordSource, tls::Tls};
 
-/// How long a server may take until somebody is logged in, unless `connect_timeout` says else.
+/// Timeout for connecting and logging in to one host, unless `connect_timeout` is set.
 const PATIENCE: Duration = Duration::from_secs(3);
 const PORT: u16 = 5432;
 
-/// Where a PostgreSQL sink is. Never shows its password.
+/// The address and login settings of a PostgreSQL database. The password is never displayed.
 pub(super) struct Address {
-    /// Who logs in, and to which database.
+    /// The user, the database and the other login settings.
     login: Config,
     password: PasswordSource,
     hosts: Vec<Host>,
-    /// What a server must be able to do.
+    /// The kind of server that is required.
     wanted: Wanted,
-    /// How long one host may take, from looking up its name to the end of the login, if somebody says so.
+    /// The timeout for one host, from resolving its name to the end of the login, if one is configured.
     patience: Option<Duration>,
     tls: Arc<Tls>,
-    /// The host that was good last. It is asked first, so that all connections go to one server.
+    /// The index of the host that last worked. It is tried first, so that all connections go to the same server.
     good: AtomicUsize,
 }
 
-/// One of the places where the server may be.
+/// One of the hosts in a connection string.
 struct Host {
-    /// As it was given; certificates speak of it.
+    /// The host name as written. The server's certificate is checked against it.
     name: String,
     at: HostKind,
     port: u16,
 }
 
 enum HostKind {
-    /// The name has to be looked up.
+    /// A host name that must be resolved.
     Named,
     Ip(IpAddr),
     /// The directory of a Unix socket.
     Socket(PathBuf),
 }
 
-/// `target_session_attrs`, as far as a sink can use it.
+/// The values of `target_session_attrs` that a sink supports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Wanted {
     Any,
@@ -71,23 +70,21 @@ enum Wanted {
 }
 
 impl Address {
-    /// Reads a connection string, and the files that it names.
+    /// Parses a connection string and reads the files that it names.
     pub(super) fn parse(text: &str) -> Result<Address, Reason> {
         let address = Address::understood(text).map_err(refuses)?;
-        // What is wrong with a file is known before anybody waits for a server.
+        // Report a bad certificate file now, before any time is spent waiting for a server.
         address.tls.connector().map_err(refuses)?;
         Ok(address)
     }
 
-    /// Reads a connection string and no file.
+    /// Parses a connection string without reading any files.
     pub(super) fn understood(text: &str) -> Result<Address, String> {
         let given = Given::read(text)?;
         if given.get("passfile").is_some() {
-            return Err(
-                "the connection string has the parameter passfile: that file is not read here, but only for the \
-                        store; write the password into the connection string"
-                    .to_owned(),
-            );
+            return Err("cannot use the connection string parameter passfile: it is supported only for the store; \
+                put the password in the connection string"
+                .to_owned());
         }
         Address::from_parameters(&given)
     }
@@ -109,7 +106,7 @@ impl Address {
         Ok(address)
     }
 
-    /// From now on, flows and catalogs cannot read the variable or the file that the password comes from.
+    /// Prevents flows and catalogs from reading the variable or file that the password comes from.
     pub(super) fn protect_password(&self) {
         self.password.protect();
     }
@@ -118,11 +115,11 @@ impl Address {
         let patience = match given.get("connect_timeout").map(str::parse::<i64>) {
             None => None,
             Some(Ok(seconds)) => u64::try_from(seconds).ok().filter(|s| *s > 0).map(Duration::from_secs),
-            Some(Err(_)) => return Err("connect_timeout is no number of seconds".to_owned()),
+            Some(Err(_)) => return Err("connect_timeout is not a number of seconds".to_owned()),
         };
         let servers = [("any", Wanted::Any), ("read-write", Wanted::Writes), ("primary", Wanted::Primary)];
         let wanted = given.one_of("target_session_attrs", &servers);
-        let wanted = wanted.map_err(|error| format!("{error}: a sink writes"))?;
+        let wanted = wanted.map_err(|error| format!("{error} (a sink needs a server that accepts writes)"))?;
         let (login, hosts) = (login(given)?, hosts(given)?);
         let iam = Iam::asked(given, &hosts)?;
         let tls = Arc::new(Tls::asked(given, iam.is_some())?);
@@ -137,13 +134,13 @@ impl Address {
         })
     }
 
-    /// The same, but a host has only so long, unless the string says else.
+    /// Sets the per-host timeout, unless the connection string has a `connect_timeout`.
     pub(super) fn within(mut self, patience: Duration) -> Address {
         self.patience.get_or_insert(patience);
         self
     }
 
-    /// The password, and whether nothing is sent without encryption. For fuzzing.
+    /// Returns the password and whether TLS is required. Used for fuzzing.
     pub(super) fn secrets(&self) -> (Option<&[u8]>, bool) {
         (self.login.get_password(), self.tls.is_required())
     }
@@ -178,7 +175,7 @@ fn login(given: &Given) -> Result<Config, String> {
     Ok(login)
 }
 
-/// `host`, `hostaddr` and `port` are lists that belong together.
+/// Builds the list of hosts from `host`, `hostaddr` and `port`, which are parallel lists.
 fn hosts(given: &Given) -> Result<Vec<Host>, String> {
     let (names, addresses, ports) = (given.list("host"), given.list("hostaddr"), given.list("port"));
     let count = names.len().max(addresses.len());
@@ -189,18 +186,18 @@ fn hosts(given: &Given) -> Result<Vec<Host>, String> {
         return Err("host and hostaddr do not name the same number of servers".to_owned());
     }
     if ports.len() > 1 && ports.len() != count {
-        return Err("port names another number of servers than host; give one for all, or one for each".to_owned());
+        return Err(
+            "port and host list different numbers of servers; give one port for all hosts, or one for each".to_owned()
+        );
     }
     let host = |n: usize| {
         let port = match ports.get(n).or(ports.first()) {
             None | Some(&"") => PORT,
-            Some(port) => port.parse().map_err(|_| "a port is no number from 0 to 65535")?,
+            Some(port) => port.parse().map_err(|_| "a port is not a number from 0 to 65535")?,
         };
         let name = names.get(n).or(addresses.get(n)).copied().unwrap_or_default().to_owned();
         let at = match addresses.get(n) {
-            Some(address) => {
-                HostKind::Ip(address.parse().map_err(|_| "hostaddr holds something else than IP addresses")?)
-            }
+            Some(address) => HostKind::Ip(address.parse().map_err(|_| "hostaddr must contain only IP addresses")?),
             None if name.starts_with('/') => HostKind::Socket(name.clone().into()),
             None => HostKind::Named,
         };
@@ -209,7 +206,7 @@ fn hosts(given: &Given) -> Result<Vec<Host>, String> {
     (0..count).map(host).collect()
 }
 
-/// `host:port/database`, for people; with several hosts parted by commas.
+/// Formats the address as `host:port/database`. Several hosts are separated by commas.
 impl fmt::Display for Address {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (n, host) in self.hosts.iter().enumerate() {
@@ -225,7 +222,7 @@ impl fmt::Display for Host {
     }
 }
 
-/// Whose flow it is adds which sink that was.
+/// Builds a `sink_refuses` reason. The caller adds the name of the sink.
 fn refuses(detail: impl Into<String>) -> Reason {
     Reason::new(Code::SinkRefuses, detail.into())
 }

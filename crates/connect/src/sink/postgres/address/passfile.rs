@@ -1,6 +1,6 @@
 //! libpq's password file: lines of `host:port:database:user:password`.
 
-/// Where libpq has its default socket, depending on how it was built. `localhost` also matches these.
+/// The directories of libpq's default socket, which depend on how libpq was built. `localhost` also matches these.
 const DEFAULT_SOCKET_DIRECTORIES: [&str; 3] = ["/tmp", "/run/postgresql", "/var/run/postgresql"];
 
 /// One field of a line.
@@ -16,7 +16,7 @@ impl Field {
     }
 }
 
-/// The password in the first line that matches.
+/// Returns the password from the first line that matches.
 pub(super) fn find(file: &str, host: &str, port: u16, database: &str, user: &str) -> Option<String> {
     let is_default_socket = DEFAULT_SOCKET_DIRECTORIES.contains(&host);
     let port = port.to_string();
@@ -29,7 +29,7 @@ pub(super) fn find(file: &str, host: &str, port: u16, database: &str, user: &str
     })
 }
 
-/// A backslash escapes the next character. At the end of the line it stands for itself.
+/// Splits a line into its fields. A backslash escapes the next character, and is kept literally at the end of the line.
 fn fields(line: &str) -> Vec<Field> {
     let (mut fields, mut field) = (Vec::new(), Field::default());
     let mut characters = line.chars();

@@ -18,8 +18,8 @@ use crate::{
 
 const VARIABLE: &str = "PGPASSWORD";
 
-/// Sinks and catalogs have only `ConnectionString` and `Iam`. Their connection strings can come from a customer's row,
-/// which must not be able to send the store's password to a host of its choice.
+/// The source of a login's password. Sinks and catalogs use only `ConnectionString` and `Iam`: their connection strings
+/// can come from a customer's row, which must not be able to send the store's password to a host of its choice.
 pub(super) enum PasswordSource {
     /// The password in the connection string, if there is one.
     ConnectionString,
@@ -35,16 +35,17 @@ pub(super) enum PasswordSource {
 /// The passwords of one login.
 #[derive(Default)]
 pub(super) struct Passwords {
-    /// In the order of the hosts. A host without one uses that of the connection string, if there is one.
+    /// One password per host, in order. A host without one uses the password in the connection string, if any.
     of_hosts: Vec<Option<String>>,
-    /// Where they came from, to be added to an authentication error.
+    /// A description of where the passwords came from, which is added to authentication errors.
     origin: Option<String>,
     signer: Option<Signer>,
 }
 
 impl PasswordSource {
-    /// The source for the store: `file`, and otherwise in libpq's order. `self` is what the connection string alone
-    /// gives, and `variable` looks up environment variables.
+    /// Chooses the password source for the store: `file` if given, and otherwise the first match in libpq's order of
+    /// precedence. `self` is the source according to the connection string alone, and `variable` looks up environment
+    /// variables.
     pub(super) fn for_store(
         self,
         given: &Given,
@@ -69,7 +70,7 @@ impl PasswordSource {
         Ok(found.unwrap_or(self))
     }
 
-    /// From now on, flows and catalogs cannot read this variable or file.
+    /// Prevents flows and catalogs from reading this variable or file.
     pub(super) fn protect(&self) {
         match self {
             PasswordSource::ConnectionString | PasswordSource::Iam(_) => {}
@@ -80,7 +81,7 @@ impl PasswordSource {
 }
 
 impl Address {
-    /// The passwords that are valid now.
+    /// Returns the current passwords, reading files or signing IAM tokens as needed.
     pub(super) async fn passwords(&self) -> Result<Passwords, String> {
         let for_all = |password: &str| vec![Some(password.to_owned()); self.hosts.len()];
         let (of_hosts, origin, signer) = match &self.password {
@@ -105,7 +106,8 @@ impl Address {
         Ok(Passwords { of_hosts, origin: Some(origin), signer })
     }
 
-    /// As with libpq, a missing file or line is not an error, because the server may not ask for a password.
+    /// Looks up each host's password in a passfile. As in libpq, a missing file or line is not an error, because the
+    /// server may not ask for a password.
     async fn in_passfile(&self, path: &str) -> (Vec<Option<String>>, String) {
         let file = match off_thread(read_text, path).await {
             Ok(file) => file,
@@ -128,7 +130,7 @@ impl Passwords {
         self.of_hosts.get(index)?.as_deref()
     }
 
-    /// Reports that authentication failed. Returns what to add to the error.
+    /// Reports that authentication failed. Returns the passwords' origin, to be added to the error.
     pub(super) fn rejected(&self) -> Option<&str> {
         if let Some(signer) = &self.signer {
             signer.rejected();
@@ -137,7 +139,7 @@ impl Passwords {
     }
 }
 
-/// The password in a file that contains nothing else.
+/// Reads a file that contains only a password.
 pub(super) fn read_password_file(path: &str) -> Result<String, String> {
     match bare(&read_text(path)?) {
         "" => Err(format!("the password file {path} is empty")),
@@ -157,7 +159,7 @@ async fn off_thread(read: fn(&str) -> Result<String, String>, path: &str) -> Res
     spawn_blocking(move || read(&path)).await.map_err(|error| error.to_string())?
 }
 
-/// Without a byte order mark and final line breaks. Spaces belong to the password.
+/// Strips a byte order mark and trailing line breaks. Spaces are part of the password.
 fn bare(text: &str) -> &str {
     text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n'])
 }
@@ -173,7 +175,7 @@ mod tests {
         Address::of_store(url, file, variable)
     }
 
-    /// What is sent to that host.
+    /// Returns the password that would be sent to the host at this index.
     async fn sent(address: &Address, host: usize) -> Option<String> {
         let in_url = address.secrets().0.map(|password| String::from_utf8_lossy(password).into_owned());
         address.passwords().await.unwrap().of_host(host).map(str::to_owned).or(in_url)

@@ -1,4 +1,4 @@
-//! What a connection string means, and what is shown of it.
+//! Tests of how connection strings are parsed, and of which parts appear in messages.
 
 use std::fmt::Write as _;
 
@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// As people are shown it: the place, or what is wrong.
+/// Returns the text that a user would see: the address, or the error.
 fn shown(text: &str) -> String {
     Address::understood(text).map_or_else(|wrong| wrong, |address| address.to_string())
 }
@@ -41,7 +41,7 @@ fn several_hosts_have_a_port_each_or_one_for_all() {
     assert_eq!(shown("postgres://a,b:2,[::1]:3/d"), "a:5432,b:2,::1:3/d");
     assert_eq!(shown("host=a,b port=1,2 dbname=d"), "a:1,b:2/d");
     assert_eq!(shown("host=a,b port=7 hostaddr=127.0.0.1,::1"), "a:7,b:7/");
-    assert!(shown("host=a,b port=1,2,3").contains("port names another number"));
+    assert!(shown("host=a,b port=1,2,3").contains("port and host list different numbers"));
     assert!(shown("host=a,b hostaddr=::1").contains("the same number"));
     assert!(shown("postgres:///d").contains("names no host"));
 }
@@ -59,16 +59,17 @@ fn what_psql_takes_and_a_sink_does_not_need_is_taken() {
 #[test]
 fn what_cannot_be_kept_is_named_and_nothing_else() {
     for (parameter, named) in [
-        ("sslmod=require", "does not know: sslmod"),
-        ("passfile=/x", "passfile: that file is not read here"),
-        ("gssencmode=require", "gssencmode can only be disable, prefer"),
-        ("sslmode=on", "sslmode can only be disable, allow,"),
+        ("sslmod=require", "unknown parameter in the connection string: sslmod"),
+        ("passfile=/x", "passfile: it is supported only for the store"),
+        ("gssencmode=require", "gssencmode must be one of: disable, prefer"),
+        ("sslmode=on", "sslmode must be one of: disable, allow,"),
         (
             "target_session_attrs=standby",
-            "target_session_attrs can only be any, read-write, primary here: a sink writes",
+            "target_session_attrs must be one of: any, read-write, primary (a sink needs a server that \
+             accepts writes)",
         ),
-        ("connect_timeout=soon", "connect_timeout is no number"),
-        ("port=http", "a port is no number"),
+        ("connect_timeout=soon", "connect_timeout is not a number"),
+        ("port=http", "a port is not a number"),
         ("sslrootcert=system&sslmode=require", "sslmode=verify-full"),
         ("sslcert=/x", "sslcert and sslkey"),
     ] {
@@ -88,7 +89,7 @@ fn iam_authentication_needs_tls_and_a_user_and_excludes_a_password() {
         ("host=/run/postgresql user=u aws_iam=true", "needs TLS"),
         ("postgres://h/d?aws_iam=true", "needs a user"),
         ("postgres://u:p@h/d?aws_iam=true", "remove the password"),
-        ("postgres://u@h/d?aws_iam=yes", "aws_iam can only be true, false"),
+        ("postgres://u@h/d?aws_iam=yes", "aws_iam must be one of: true, false"),
         ("postgres://u@h/d?aws_region=eu-west-1", "aws_region needs aws_iam=true"),
     ] {
         assert!(shown(text).contains(named), "{text}: {}", shown(text));
@@ -100,7 +101,7 @@ fn a_character_that_a_url_uses_itself_is_refused_where_it_can_end_the_password()
     for text in ["postgres://u:p@ss@h/d", "postgres://u:12/34@h/d", "postgres://h/d?user=me@work&password=p"] {
         assert!(shown(text).contains("write `@` as %40"), "{text}: {}", shown(text));
     }
-    // Where it cannot, it is the password's, as it always was.
+    // Where there is no ambiguity, these characters are part of the password, as they always have been.
     assert_eq!(password("postgres://u:a/b?c#d@h/d"), Some(b"a/b?c#d".to_vec()));
 }
 
@@ -108,7 +109,7 @@ fn a_character_that_a_url_uses_itself_is_refused_where_it_can_end_the_password()
 fn a_root_file_that_is_missing_is_named() {
     let missing = |mode| Address::parse(&format!("postgres://h/d?sslmode={mode}&sslrootcert=/no/ca.pem")).err();
     assert!(missing("require").unwrap().detail.contains("/no/ca.pem"));
-    assert_eq!(missing("prefer"), None, "who would do without encryption does without the file");
+    assert_eq!(missing("prefer"), None, "a mode that allows unencrypted connections does not need the file");
 }
 
 #[test]
@@ -123,12 +124,13 @@ fn a_renewed_certificate_is_read_when_its_file_has_changed() {
     let text = format!("postgres://h/d?sslmode=verify-ca&sslrootcert={}", file.path().display());
     let address = Address::parse(&text).unwrap();
     renewed("half of it", 2);
-    assert!(address.tls.connector().err().unwrap().contains("holds no certificate"));
+    assert!(address.tls.connector().err().unwrap().contains("contains no certificate"));
     renewed(&certificate, 3);
     assert!(address.tls.connector().is_ok());
 }
 
-/// The pieces of three characters that are in both, apart from those that any text may have.
+/// Returns the three-character substrings of `password` that appear in `shown`, ignoring those that any message might
+/// contain.
 fn leaked(password: &str, shown: &str) -> Vec<String> {
     let characters: Vec<char> = password.chars().collect();
     let pieces = characters.windows(3).map(String::from_iter);

@@ -1,4 +1,4 @@
-//! Encryption, as libpq's parameters ask for it.
+//! TLS configuration from libpq's connection parameters.
 
 use std::{
     path::Path,
@@ -20,28 +20,28 @@ use crate::{
     pem,
 };
 
-/// What people call the file of those whom they trust.
+/// The name of the parameter for the file of trusted certificates, for use in error messages.
 const FILE: &str = "sslrootcert";
 
-/// `sslmode`. What it says about the certificate is a [`Check`].
+/// The part of `sslmode` that decides whether to encrypt. Certificate verification is described by a [`Check`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Mode {
     Disable,
-    /// Only if the server insists.
+    /// Encrypt only if the server requires it.
     Allow,
-    /// If the server can.
+    /// Encrypt if the server supports it.
     Prefer,
     Require,
 }
 
-/// What is asked for, and the files it is in. They are read when they have changed: certificates are
-/// renewed while a flow runs.
+/// The TLS settings of a connection string, and the files that they name. The files are read again when they change,
+/// because certificates can be renewed while a flow runs.
 pub(super) struct Tls {
     mode: Mode,
     check: Check,
-    /// `sslrootcert`; none: the system's authorities.
+    /// The `sslrootcert` file, or `None` to use the system's certificate authorities.
     root: Option<String>,
-    /// `sslcert` and `sslkey`.
+    /// The client certificate and key files (`sslcert` and `sslkey`).
     own: Option<(String, String)>,
     names_host: bool,
     newest_only: bool,
@@ -55,11 +55,11 @@ struct Ready {
 }
 
 impl Tls {
-    /// Reads no file.
+    /// Parses the TLS parameters without reading any files.
     ///
-    /// As with libpq, `require` and less ask nobody who the server is, unless `sslrootcert` names whom to
-    /// trust. Unlike libpq's, nothing in the home directory counts: a node's service has none, or another
-    /// one than the person who tried the string.
+    /// As in libpq, `require` and weaker modes do not verify the server's certificate unless `sslrootcert` is set.
+    /// Unlike libpq, this ignores files in the home directory: a node that runs as a service has none, or a different
+    /// one from the user who tested the connection string.
     ///
     /// With `sends_token`, encryption is required, because an IAM token is sent as a cleartext password.
     pub(super) fn asked(given: &Given, sends_token: bool) -> Result<Tls, String> {
@@ -83,18 +83,18 @@ impl Tls {
         if sends_token && mode != Mode::Require {
             return Err("aws_iam=true needs sslmode=require, verify-ca or verify-full".to_owned());
         }
-        // The world's authorities give a certificate to anybody, for a name of his own.
+        // Public authorities issue a certificate to anyone for their own domain, so the host name must be checked too.
         if system && check != Check::IssuerAndName {
             return Err("sslrootcert=system needs sslmode=verify-full".to_owned());
         }
         let own = match (given.get("sslcert"), given.get("sslkey")) {
             (None, None) => None,
             (Some(certificate), Some(key)) => Some((certificate.to_owned(), key.to_owned())),
-            _ => return Err("sslcert and sslkey belong together".to_owned()),
+            _ => return Err("sslcert and sslkey must be set together".to_owned()),
         };
         let direct = given.one_of("sslnegotiation", &[("postgres", false), ("direct", true)])?.unwrap_or(false);
         if direct && mode != Mode::Require {
-            return Err("sslnegotiation=direct needs sslmode=require or more".to_owned());
+            return Err("sslnegotiation=direct needs sslmode=require, verify-ca or verify-full".to_owned());
         }
         let versions = [("TLSv1", false), ("TLSv1.1", false), ("TLSv1.2", false), ("TLSv1.3", true)];
         Ok(Tls {
@@ -109,7 +109,7 @@ impl Tls {
         })
     }
 
-    /// What is tried, in this order.
+    /// Returns the TLS modes to try, in order.
     pub(super) fn ways(&self) -> &'static [SslMode] {
         match self.mode {
             Mode::Disable => &[SslMode::Disable],
@@ -123,7 +123,8 @@ impl Tls {
         self.mode == Mode::Require
     }
 
-    /// Reads the files if they have changed; not to be called where others wait.
+    /// Returns the TLS connector, reading the certificate files again if they have changed. May block, so do not call
+    /// it on an async worker thread.
     pub(super) fn connector(&self) -> Result<MakeRustlsConnect, String> {
         let own = self.own.iter().flat_map(|(certificate, key)| [certificate, key]);
         let modified = |file: &String| Path::new(file).metadata().ok()?.modified().ok();
@@ -153,7 +154,7 @@ impl Tls {
         };
         config.enable_sni = self.names_host;
         if self.direct {
-            // A server that is not asked first whether it speaks TLS insists on this.
+            // The server requires ALPN when TLS starts directly, without an `SSLRequest`.
             config.alpn_protocols = vec![b"postgresql".to_vec()];
         }
         Ok(config)
@@ -165,13 +166,14 @@ impl Tls {
             _ if self.mode == Mode::Disable || self.check == Check::Nothing => return unasked(),
             None => Vec::new(),
             Some(file) => match pem::certificates(FILE, file) {
-                // Who would do without encryption does without this file.
+                // A mode that allows unencrypted connections does not need this file.
                 Err(_) if self.mode != Mode::Require => return unasked(),
                 known => known?,
             },
         };
         let mut system = RootCertStore::empty();
-        // As with libpq, a file is the only source of trust. Certificates of the system that cannot be read are skipped.
+        // As in libpq, a root certificate file is the only source of trust if it is set. Unreadable system certificates
+        // are skipped.
         if self.root.is_none() {
             system.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         }
