@@ -1,4 +1,4 @@
-//! From a connection string to a client. No message shows its password.
+//! Builds a MongoDB client from a connection string. No error message shows the password.
 
 use std::{fmt, path::PathBuf, time::Duration};
 
@@ -15,12 +15,12 @@ use tenure_core::flow::{
 
 use super::error::{Consequence, consequence, spoken};
 
-/// A server that is well is found, and answers a small question, within this time.
+/// Time within which a healthy server is selected and responds to a small request.
 pub(super) const ANSWER_MAX: Duration = Duration::from_millis(2500);
 
 /// The driver is built without compression, and would reject these options. The server never requires it.
 const IGNORED_OPTIONS: [&str; 3] = ["compressors", "zlibCompressionLevel", "zstdCompressionLevel"];
-/// Where Debian and Alpine, Red Hat, SUSE and macOS keep the system's certificate authorities.
+/// The paths of the system's CA bundle on Debian and Alpine, Red Hat, SUSE, and macOS.
 const SYSTEM_BUNDLES: [&str; 4] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
@@ -28,24 +28,24 @@ const SYSTEM_BUNDLES: [&str; 4] = [
     "/etc/ssl/cert.pem",
 ];
 
-const NO_DATABASE: &str = "it names no database; write mongodb://HOST/DATABASE, with any options after it, and add \
+const NO_DATABASE: &str = "no database is named; write mongodb://HOST/DATABASE, with any options after it, and add \
                            authSource=admin if the user was created in admin";
 const NO_IAM: &str = "authMechanism=MONGODB-AWS (IAM) is not supported; create a database user with a password, write \
-                      mongodb://USER:PASSWORD@HOST/DATABASE, and remove authMechanism and authSource=$external";
+    mongodb://USER:PASSWORD@HOST/DATABASE, and remove authMechanism and authSource=$external";
 
-/// A client of one database. It connects when it is asked something.
+/// A client for one database. It connects on first use.
 pub struct MongoDbClient {
-    /// Where commands go.
+    /// The database that commands are sent to.
     pub database: Database,
-    /// `host:port/database`.
+    /// The address to show in messages, as `host:port/database`.
     place: String,
 }
 
 impl MongoDbClient {
-    /// A client for a tool that looks at a sink from outside, such as `tenure verify`.
+    /// Creates a client for a tool that inspects a sink, such as `tenure verify`.
     ///
     /// # Errors
-    /// The secret is missing here, or is no connection string with a database.
+    /// Fails if the secret is missing on this machine, or is not a connection string that names a database.
     pub async fn inspecting(url: &Secret, application_name: &str) -> Result<MongoDbClient, Reason> {
         MongoDbClient::new(&crate::secret::resolve(url)?, application_name).await
     }
@@ -55,10 +55,11 @@ impl MongoDbClient {
         let name = options.default_database.clone();
         let name = name.ok_or_else(|| unusable(NO_DATABASE))?;
         let hosts: Vec<String> = options.hosts.iter().map(ToString::to_string).collect();
-        // The server takes no longer name.
+        // The server limits the application name to 128 bytes.
         options.app_name = Some(application_name[..application_name.floor_char_boundary(128)].to_owned());
         options.server_selection_timeout.get_or_insert(ANSWER_MAX);
-        // Whatever the string says: what only a minority knows can be taken back, and repeating is the committer's job.
+        // These override the connection string: a write that only a minority has can be rolled back, and retries are
+        // the committer's job.
         options.write_concern = Some(WriteConcern::majority());
         options.read_concern = Some(ReadConcern::majority());
         options.selection_criteria = Some(ReadPreference::Primary.into());
@@ -67,7 +68,8 @@ impl MongoDbClient {
         Ok(MongoDbClient { database: client.database(&name), place: format!("{}/{name}", hosts.join(",")) })
     }
 
-    /// An error of the driver, told of this place: the server's refusal, or that it is gone.
+    /// Converts a driver error into a reason that names this database: `sink_unreachable` if the connection was lost,
+    /// otherwise `sink_refuses`.
     pub fn blame(&self, error: &Error) -> Reason {
         let is_gone = consequence(error) == Consequence::Lost;
         self.reason(if is_gone { Code::SinkUnreachable } else { Code::SinkRefuses }, spoken(error))
@@ -84,7 +86,7 @@ impl fmt::Display for MongoDbClient {
     }
 }
 
-/// Reads a connection string, and looks up a `mongodb+srv` name.
+/// Parses a connection string, and resolves the name in a `mongodb+srv` URL.
 pub(crate) async fn parse_url(url: &str) -> Result<ClientOptions, Reason> {
     let rest = url.strip_prefix("mongodb://").or_else(|| url.strip_prefix("mongodb+srv://"));
     let rest = rest.ok_or_else(|| unusable("it must start with mongodb:// or mongodb+srv://"))?;
@@ -92,11 +94,13 @@ pub(crate) async fn parse_url(url: &str) -> Result<ClientOptions, Reason> {
         Ok(options) => return Ok(with_system_authorities(options)),
         Err(error) => error,
     };
-    // The driver quotes what it cannot read, and may have taken a part of the password for something else.
+    // The driver's error quotes the text that it cannot parse, which may be a misread part of the password.
     let user = rest.rsplit_once('@').map_or("", |(user, _)| user);
     let password = user.split_once(':').map_or("", |(_, password)| password);
     if user.contains(['/', '?', '#', '@', '[', ']']) || password.contains(':') {
-        return Err(unusable("it needs an encoded password and user: %40 for @, %2F for /, %3A for :, %3F for ?"));
+        return Err(unusable(
+            "the user name and password must be percent-encoded: %40 for @, %2F for /, %3A for :, %3F for ?",
+        ));
     }
     let words = if password.is_empty() { spoken(&error) } else { spoken(&error).replace(password, HIDDEN) };
     let code =
@@ -104,7 +108,7 @@ pub(crate) async fn parse_url(url: &str) -> Result<ClientOptions, Reason> {
     Err(Reason { code, ..unusable(words) })
 }
 
-/// The connection string without the options that are ignored.
+/// Returns the connection string without the ignored options.
 fn supported_options(url: &str) -> Result<String, Reason> {
     let Some((address, options)) = url.split_once('?') else { return Ok(url.to_owned()) };
     let mut kept = Vec::new();
@@ -120,8 +124,8 @@ fn supported_options(url: &str) -> Result<String, Reason> {
     Ok(format!("{address}?{}", kept.join("&")))
 }
 
-/// The driver takes certificate authorities only as one file. On a system without a bundle it uses Mozilla's list,
-/// which is built into it.
+/// Sets the system's CA bundle as the CA file, unless the URL names one. The driver accepts certificate authorities
+/// only as a single file. On a system without a bundle, it uses its built-in copy of Mozilla's list.
 fn with_system_authorities(mut options: ClientOptions) -> ClientOptions {
     if let Some(Tls::Enabled(tls)) = &mut options.tls
         && tls.ca_file_path.is_none()
@@ -133,5 +137,5 @@ fn with_system_authorities(mut options: ClientOptions) -> ClientOptions {
 }
 
 fn unusable(why: impl fmt::Display) -> Reason {
-    Reason::new(Code::SinkRefuses, format!("the url of mongodb: {why}"))
+    Reason::new(Code::SinkRefuses, format!("cannot use the MongoDB URL: {why}"))
 }

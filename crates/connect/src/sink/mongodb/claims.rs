@@ -1,4 +1,5 @@
-//! Claims, many at once, in rounds: read the fences, answer the claims that are done, write for the others.
+//! Processes claims in batches. Each round reads the fences, responds to the claims that are complete, and writes the
+//! fences of the others.
 
 use std::{
     collections::{BTreeSet, HashSet},
@@ -29,31 +30,31 @@ use super::{
 };
 use crate::sink::{ClaimError, Claimed, committer::PATIENCE};
 
-/// Claims in one round.
+/// Maximum number of claims in one round.
 const CLAIMS_MAX: usize = 200;
-/// A claim that waits this long for its fence has the holder's transaction ended.
+/// Time in milliseconds that a claim waits for a locked fence before the holder's transaction is aborted.
 const BLOCKED_AFTER_MS: i32 = 500;
-/// Between two rounds that lead nowhere.
+/// Delay after a round that made no progress.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// A claim that waits for its answer.
+/// A claim that is waiting for its result.
 pub(super) struct Claim {
     pub(super) grant: Grant,
-    /// None: the fence alone, for nothing will be written.
+    /// The flow's collection and fields, or `None` if only the fence is raised and nothing will be written.
     pub(super) shape: Option<Arc<Shape>>,
     pub(super) tell: oneshot::Sender<Result<Claimed, ClaimError>>,
     pub(super) progress: Progress,
 }
 
-/// How far a claim has come.
+/// The state that a claim keeps between rounds.
 #[derive(Default)]
 pub(super) struct Progress {
-    /// What became of its last write; none before the first.
+    /// The outcome of the claim's last write, or `None` before the first.
     last_write: Option<Outcome>,
-    /// The fence's batch when its holder's transaction was ended. If the fence has not moved since, the lock is a
-    /// stranger's, and the holder's other flows are left in peace.
+    /// The fence's sequence number when its holder's transaction was aborted. If the number has not changed since, an
+    /// external client holds the lock, so the holder is not interrupted again, which would disturb its other flows.
     ended_at: Option<u64>,
-    /// Since when it does not get on.
+    /// The time at which the claim first failed to make progress.
     troubled: Option<Moment>,
 }
 
@@ -64,7 +65,7 @@ enum Outcome {
 }
 
 impl Claim {
-    /// A caller that dropped its future does not want to know.
+    /// Sends the result to the caller. It is discarded if the caller has dropped its future.
     fn answer(self, answer: Result<Claimed, ClaimError>) {
         drop(self.tell.send(answer));
     }
@@ -74,7 +75,7 @@ impl Claim {
     }
 }
 
-/// Ends when the hub does.
+/// Processes claims until the hub is dropped.
 pub(super) async fn run(shared: Arc<Shared>, mut incoming: mpsc::UnboundedReceiver<Claim>) {
     let mut waiting: Vec<Claim> = Vec::new();
     while !waiting.is_empty() || incoming.recv_many(&mut waiting, CLAIMS_MAX).await > 0 {
@@ -85,7 +86,7 @@ pub(super) async fn run(shared: Arc<Shared>, mut incoming: mpsc::UnboundedReceiv
         let done = watched_round(&shared, &mut claims).await;
         waiting.splice(..0, claims);
         if let Err(reason) = done {
-            // A short outage is ridden through.
+            // Keep retrying until the timeout, so that a short outage does not fail the claims.
             let (now, is_final) = (shared.world.now(), reason.code == Code::SinkRefuses);
             fail(&mut waiting, &reason, |claim| is_final || claim.is_out_of_patience(now));
             shared.world.sleep(PAUSE).await;
@@ -105,13 +106,13 @@ async fn watched_round(shared: &Shared, claims: &mut Vec<Claim>) -> Result<(), R
     }
 }
 
-/// Leaves the claims that have no answer yet.
+/// Runs one round. The claims that have no result yet remain in `claims`.
 async fn round(shared: &Shared, connected: &Connected, claims: &mut Vec<Claim>) -> Result<(), Error> {
     let client = &connected.client;
     make_collections(connected, claims).await?;
     let flows: Vec<FlowId> = claims.iter().map(|claim| claim.grant.flow.clone()).collect();
     let found = fence::read(&client.database, &flows).await?;
-    // The server stops at a locked fence, so those that it stopped at go last, in turns.
+    // The server stops at the first locked fence, so claims that are being retried go last, in rotating order.
     let (mut ahead, mut again) = (Vec::new(), Vec::new());
     let mut in_the_way: Vec<&Bson> = Vec::new();
     for mut claim in std::mem::take(claims) {
@@ -150,15 +151,15 @@ async fn round(shared: &Shared, connected: &Connected, claims: &mut Vec<Claim>) 
 
 fn stuck(connected: &Connected, outcome: Outcome) -> Reason {
     let (code, why) = match outcome {
-        Outcome::Blocked => (Code::SinkRefuses, "is locked by a transaction that does not end"),
+        Outcome::Blocked => (Code::SinkRefuses, "is locked by a long-running transaction"),
         Outcome::Answered => {
-            (Code::SinkUnreachable, "is confirmed by no majority of the members, or was edited by hand")
+            (Code::SinkUnreachable, "was not confirmed by a majority of the replica set, or was edited manually")
         }
     };
     connected.client.reason(code, format!("the flow's document in {FENCES} {why}"))
 }
 
-/// A collection that does not fit fails its own claims only.
+/// Creates the collections that new claims need. An unusable collection fails only the claims that use it.
 async fn make_collections(connected: &Connected, claims: &mut Vec<Claim>) -> Result<(), Error> {
     let collection = |claim: &Claim| claim.shape.as_ref().map(|shape| Arc::clone(&shape.collection));
     let new: BTreeSet<_> = claims.iter().filter(|claim| claim.progress.last_write.is_none()).map(collection).collect();
@@ -204,7 +205,7 @@ async fn prepare_collection(connected: &Connected, name: &str, claims: &mut Vec<
     Ok(())
 }
 
-/// What became of each statement is read afterwards, so one that lost a race is no error.
+/// Writes the fences. The next round reads them back, so a statement that lost a race is not an error.
 async fn write(connected: &Connected, statements: Vec<Document>) -> Result<Outcome, Error> {
     let update = doc! {
         "update": FENCES, "updates": statements, "ordered": false,
@@ -221,21 +222,24 @@ async fn write(connected: &Connected, statements: Vec<Document>) -> Result<Outco
     }
 }
 
-/// Ends what these sessions have open; a live holder repeats it. Our own can be in the way with a commit that never
-/// arrived, but not while the writer works.
+/// Aborts the open transactions of these server sessions. A live holder retries its transaction. Our own session can
+/// block a claim too, if its commit never reached the server, but it is skipped while the writer is using it.
 async fn end_transactions(connected: &Connected, mut sessions: Vec<&Bson>) {
     sessions.retain(|id| {
         matches!(id, Bson::Binary(_)) && (**id != connected.session_id || connected.session.try_lock().is_ok())
     });
-    // An empty list would end every session of the user.
+    // `killSessions` with an empty list would kill all of the user's sessions.
     if sessions.is_empty() {
         return;
     }
     let (sink, ids): (_, Vec<Document>) = (&connected.client, sessions.iter().map(|id| doc! { "id": *id }).collect());
     match sink.database.run_command(doc! { "killSessions": ids }).await {
-        Ok(_) => info!(%sink, sessions = sessions.len(), "ended transactions that stood in the way of a claim"),
+        Ok(_) => info!(%sink, sessions = sessions.len(), "aborted transactions that were blocking a claim"),
         Err(error) => {
-            warn!(%sink, error = spoken(&error), "could not end a transaction that is in the way; the server ends it after a minute");
+            warn!(
+                %sink, error = spoken(&error),
+                "cannot abort a transaction that is blocking a claim; the server will abort it after a minute"
+            );
         }
     }
 }

@@ -12,10 +12,12 @@ use super::error::{NAMESPACE_EXISTS, UNAUTHORIZED, code};
 /// The fields of a unique index, as paths such as `data.id`.
 pub(super) type UniqueKey = Vec<String>;
 
-/// Makes the collection, with that index, if it is missing; refuses one that takes no transactions.
+/// Creates the collection, with `index`, if it does not exist. Fails if an existing collection does not support
+/// transactions.
 pub(super) async fn ensure(database: &Database, name: &str, index: Option<Document>) -> Result<(), Error> {
     let listed = match database.run_command(doc! { "listCollections": 1, "filter": { "name": name } }).await {
-        // A user with few rights has been given its collections, or the first write says what is missing.
+        // Assume that the collections of a user with limited privileges were created in advance. If not, the first
+        // write reports what is missing.
         Err(error) if code(&error) == Some(UNAUTHORIZED) => return Ok(()),
         listed => listed?,
     };
@@ -24,7 +26,7 @@ pub(super) async fn ensure(database: &Database, name: &str, index: Option<Docume
         return match if is_capped { "capped collection" } else { found.get_str("type").unwrap_or("collection") } {
             "collection" => Ok(()),
             kind => Err(Error::custom(format!(
-                "{name} is a {kind}, which no transaction can write to; name a plain collection"
+                "{name} is a {kind}, which cannot be written in a transaction; use a regular collection"
             ))),
         };
     }
@@ -38,8 +40,8 @@ pub(super) async fn ensure(database: &Database, name: &str, index: Option<Docume
     }
 }
 
-/// The unique indexes other than `_id` whose conflicts a query for equal values finds. That excludes partial indexes,
-/// and those with another collation than the collection's.
+/// Returns the unique indexes, other than `_id`, whose conflicts can be found with an equality query. This excludes
+/// partial indexes and indexes whose collation differs from the collection's.
 pub(super) async fn unique_keys(database: &Database, name: &str) -> Result<Vec<UniqueKey>, Error> {
     // A collection has at most 64 indexes, so the first batch has all of them.
     let listed = database.run_command(doc! { "listIndexes": name }).await?;

@@ -11,9 +11,9 @@ use super::{collections::UniqueKey, value::key};
 
 /// How one document is written.
 pub(super) enum DocumentWrite {
-    /// The document itself.
+    /// The document is inserted as it is.
     Insert(RawDocumentBuf),
-    /// A statement of an `update` command.
+    /// The document is written by this statement of an `update` command.
     Upsert(RawDocumentBuf),
     /// A document with a field name that an update would read as a path or an operator. It is inserted after a query
     /// for the document that it conflicts with.
@@ -21,7 +21,7 @@ pub(super) enum DocumentWrite {
 }
 
 impl DocumentWrite {
-    /// Its size in bytes.
+    /// Returns the size of the write in bytes.
     pub(super) fn size(&self) -> usize {
         match self {
             DocumentWrite::Insert(it) | DocumentWrite::Upsert(it) | DocumentWrite::AfterQuery { document: it, .. } => {
@@ -54,8 +54,8 @@ impl ConflictRule<'_> {
         DocumentWrite::Upsert(rawdoc! { "q": filter, "u": update, "upsert": true })
     }
 
-    /// The query for the stored documents that this one conflicts with; none if it has no key. `skip` considers every
-    /// key. `update` must mean a single document, so it uses the first key.
+    /// Returns the query for the stored documents that `document` conflicts with, or `None` if it has no key. `skip`
+    /// considers every key. `update` must match a single document, so it uses only the first key.
     fn filter(&self, document: &RawDocument) -> Option<RawDocumentBuf> {
         let id = document.get("_id").ok().flatten().filter(|id| !matches!(id, RawBsonRef::Array(_)));
         let by_id = id.map(|id| rawdoc! { "_id": equal_to(id) });
@@ -71,8 +71,9 @@ impl ConflictRule<'_> {
     }
 }
 
-/// None unless the document has a single value for each field of the key. A query for null would also match documents
-/// without the field, and an index compares an array element by element.
+/// Returns the query that matches `document` on one unique key, or `None` unless the document has a single, non-null
+/// value for each field of the key. A query for null would also match documents without the field, and an index
+/// compares an array element by element.
 fn by_key(document: &RawDocument, paths: &UniqueKey) -> Option<RawDocumentBuf> {
     let mut filter = RawDocumentBuf::new();
     for path in paths {
@@ -89,7 +90,8 @@ fn equal_to(value: RawBsonRef<'_>) -> RawDocumentBuf {
     rawdoc! { "$eq": value }
 }
 
-/// The update that sets these fields and keeps all others. `_id` cannot be changed.
+/// Builds the update that sets the document's fields and keeps all others. `_id` cannot be changed, so it is set only
+/// on insert.
 fn set_fields(document: &RawDocument) -> RawDocumentBuf {
     let part = |is_id: bool| -> RawDocumentBuf {
         document.iter().flatten().filter(|(name, _)| (name.as_str() == "_id") == is_id).collect()

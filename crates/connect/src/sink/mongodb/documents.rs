@@ -9,19 +9,20 @@ use tenure_core::flow::spec::OnConflict;
 
 use super::{collections::first_batch, conflict::DocumentWrite, error::statement_errors};
 
-/// A command may have 16 MiB. This leaves room for the array's keys and the command's other fields.
+/// Maximum size of the statements in one command. The server's limit is 16 MiB; this leaves room for the array's keys
+/// and the command's other fields.
 const MAX_COMMAND_BYTES: usize = 15 * 1024 * 1024;
-/// The server accepts 100,000.
+/// Maximum number of statements in one command. The server's limit is 100,000.
 const MAX_STATEMENTS: usize = 20_000;
 
 /// A command that failed.
 pub(super) struct FailedCommand {
-    /// The index of its first write.
+    /// The index of the command's first write.
     pub(super) offset: usize,
     pub(super) error: Error,
 }
 
-/// A collection, in the session's open transaction.
+/// Writes to one collection inside the session's open transaction.
 pub(super) struct CollectionWriter<'w> {
     pub(super) database: &'w Database,
     pub(super) collection: &'w str,
@@ -62,13 +63,14 @@ impl CollectionWriter<'_> {
         }
     }
 
-    /// The driver divides the documents among commands.
+    /// Inserts the documents. The driver splits them into several commands if necessary.
     async fn insert(&mut self, documents: &[&RawDocumentBuf]) -> Result<(), Error> {
         let collection = self.database.collection::<RawDocumentBuf>(self.collection);
         collection.insert_many(documents.to_vec()).session(&mut *self.session).await.map(drop)
     }
 
-    /// Leaves no cursor open, because Amazon DocumentDB has none in transactions.
+    /// Returns the `_id` of a stored document that matches `filter`. The query leaves no cursor open, because Amazon
+    /// DocumentDB does not support cursors in transactions.
     async fn stored_id(&mut self, filter: &RawDocumentBuf) -> Result<Option<Bson>, Error> {
         let find = rawdoc! {
             "find": self.collection, "filter": filter.clone(), "projection": { "_id": 1 }, "limit": 1, "singleBatch": true,
@@ -100,7 +102,7 @@ fn leading_inserts<'w>(writes: &[&'w DocumentWrite]) -> Vec<&'w RawDocumentBuf> 
     writes.iter().copied().map_while(document).collect()
 }
 
-/// As many as one command takes, and at least one.
+/// Returns as many leading upserts as fit into one command, and at least one.
 fn leading_upserts<'w>(writes: &[&'w DocumentWrite]) -> Vec<&'w RawDocumentBuf> {
     let (mut statements, mut bytes) = (Vec::new(), 0);
     for write in writes.iter().copied().take(MAX_STATEMENTS) {

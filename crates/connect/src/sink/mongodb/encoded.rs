@@ -1,4 +1,5 @@
-//! One flow's batch as documents. They are made in the flow's own task; the writer only sends them.
+//! One flow's batch, encoded as BSON documents. Encoding happens in the flow's own task, so the writer only has to send
+//! them.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -15,14 +16,14 @@ use crate::{
     sink::committer::{Payload, RefusedRow, Target},
 };
 
-/// MongoDB's limit, less the `_id` that it adds.
+/// Maximum size of a document in bytes: MongoDB's limit minus the size of the `_id` that it adds.
 const DOCUMENT_MAX: usize = 16 * 1024 * 1024 - 17;
 
-/// Where a flow's rows go, and how they become documents.
+/// A flow's target collection, and the mapping from its rows to documents.
 pub(super) struct Shape {
     pub(super) collection: Target,
     pub(super) about: Box<str>,
-    /// Empty: the record is the document.
+    /// The names of the mapped fields. If empty, the entire record becomes the document.
     pub(super) fields: Vec<Box<str>>,
     types: Vec<Option<FieldType>>,
     pub(super) on_conflict: Option<OnConflict>,
@@ -42,7 +43,8 @@ impl Shape {
         *self.keys.lock().unwrap_or_else(PoisonError::into_inner) = keys.into();
     }
 
-    /// True if the flow is meant to update documents, but its fields can never include one of these keys, or `_id`.
+    /// Returns whether the flow has `on_conflict: update` but its mapped fields cover neither `_id` nor any of these
+    /// keys.
     pub(super) fn lacks_key(&self, keys: &[UniqueKey]) -> bool {
         let is_mapped = |path: &str| self.fields.iter().any(|field| path.split('.').next() == Some(&**field));
         let has_key = is_mapped("_id") || keys.iter().any(|paths| paths.iter().all(|path| is_mapped(path)));
@@ -57,7 +59,9 @@ impl Shape {
             None => DocumentWrite::Insert(document),
         };
         match write.size() {
-            size if size > DOCUMENT_MAX => Err(format!("as a document it has {size} bytes, and MongoDB takes 16 MiB")),
+            size if size > DOCUMENT_MAX => {
+                Err(format!("the document has {size} bytes, which exceeds MongoDB's limit of 16 MiB"))
+            }
             _ => Ok(write),
         }
     }
@@ -66,7 +70,7 @@ impl Shape {
         let mut document = RawDocumentBuf::new();
         for ((name, wanted), cell) in self.fields.iter().zip(&self.types).zip(row.iter()) {
             if &**name == "_id" && cell == Cell::Null {
-                return Err("field _id: the record has nothing there".to_owned());
+                return Err("field _id: the value is missing or null in the record".to_owned());
             }
             document.append(key(name)?, value(cell, *wanted).map_err(|wrong| format!("field {name}: {wrong}"))?);
         }
@@ -74,7 +78,7 @@ impl Shape {
     }
 }
 
-/// What is no JSON object still needs a name.
+/// Converts an entire record to a document. A value that is not a JSON object is wrapped in a field named `record`.
 fn whole(row: Row<'_>) -> Result<RawDocumentBuf, String> {
     Ok(match value(row.iter().next().unwrap_or(Cell::Null), None)? {
         RawBson::Document(document) => document,
@@ -83,10 +87,10 @@ fn whole(row: Row<'_>) -> Result<RawDocumentBuf, String> {
 }
 
 pub(super) struct Encoded {
-    /// As it came, for rows that are kept aside.
+    /// The original batch, which is needed to store rejected rows.
     pub(super) batch: Batch,
     pub(super) shape: Arc<Shape>,
-    /// One for each row; empty for those that are unfit.
+    /// One write per row. A row that cannot be encoded has an empty placeholder.
     pub(super) writes: Vec<DocumentWrite>,
     unfit: Vec<RefusedRow>,
     weight: usize,

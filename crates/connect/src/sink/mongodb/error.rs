@@ -1,4 +1,4 @@
-//! Whose fault an error is, and its words.
+//! Classifies MongoDB errors and formats their messages.
 
 use mongodb::{
     bson::{Bson, Document},
@@ -9,31 +9,33 @@ pub(super) const UNAUTHORIZED: i32 = 13;
 pub(super) const NAMESPACE_EXISTS: i32 = 48;
 pub(super) const DUPLICATE_KEY: i32 = 11000;
 
-/// What follows from an error.
+/// The class of an error, which decides how it is handled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Consequence {
-    /// A document's own fault: which of those that were sent.
+    /// One document caused the error. Contains its index among the documents that were sent.
     Row(usize),
-    /// Nothing goes in before somebody mends the collection, a right or the server. So is every error that is not known:
-    /// it sets no row aside.
+    /// Nothing can be written until an operator fixes the collection, the privileges or the server. Unknown errors are
+    /// in this class too, so that they never cause a row to be rejected.
     Refused,
-    /// Another transaction is in the way, or a claim has ended ours.
+    /// Another transaction is blocking ours, or a claim has aborted ours.
     Conflict,
-    /// No answer, or a server that cannot now.
+    /// The server did not respond, or is temporarily unavailable.
     Lost,
 }
 
 pub(super) fn consequence(error: &Error) -> Consequence {
     match (code(error), refused_document(error)) {
-        // A key that is there, a validator; a value, a depth, a name, an `_id`, a shard key or a size that there cannot be.
+        // A duplicate key, a failed validation, or an invalid value, depth, field name, `_id`, shard key or size.
         (Some(DUPLICATE_KEY | 121 | 2 | 15 | 52 | 53 | 57 | 61 | 10334), Some(first))
         // An update that would change an immutable field, or make the document too large.
         | (Some(66 | 17419 | 17420), Some(first))
-        // What an index cannot hold: parallel arrays, shapes and points, a hashed array, a language, a long key.
+        // Values that cannot be indexed: parallel arrays, invalid geometry, an array in a hashed index, an unsupported
+        // language, or a key that is too long.
         | (Some(171 | 13026 | 13027 | 16755 | 16804 | 16766 | 17261 | 17262 | 17280), Some(first)) => Consequence::Row(first.index),
-        // LockTimeout, MaxTimeMSExpired, WriteConflict, NoSuchTransaction, a transaction's lifetime, Interrupted.
+        // LockTimeout, MaxTimeMSExpired, WriteConflict, NoSuchTransaction, TransactionExceededLifetimeLimitSeconds and
+        // Interrupted.
         (Some(24 | 50 | 112 | 251 | 290 | 11601), _) => Consequence::Conflict,
-        // A shard or a majority that is out of reach; a server that shuts down, or is the primary no more.
+        // A shard or a majority is unreachable, or the server is shutting down or is no longer the primary.
         (Some(6 | 7 | 64 | 89 | 133 | 134 | 262 | 9001 | 91 | 189 | 10107 | 11600 | 11602 | 13435 | 13436), _) => Consequence::Lost,
         (Some(_), _) if error.contains_label(TRANSIENT_TRANSACTION_ERROR) => Consequence::Conflict,
         (Some(_), _) => Consequence::Refused,
@@ -50,7 +52,7 @@ pub(super) fn consequence(error: &Error) -> Consequence {
     }
 }
 
-/// A statement that failed within a command that did not.
+/// The error of one statement in a command that succeeded as a whole.
 struct StatementError {
     index: usize,
     code: i32,
@@ -64,11 +66,11 @@ struct RefusedDocument<'e> {
     index: usize,
     code: i32,
     message: &'e str,
-    /// The validation rule that it broke.
+    /// The validation rule that the document violated.
     rule: Option<&'e Bson>,
 }
 
-/// Errors of single statements come within an answer that says `ok`.
+/// Returns the errors of individual statements, which the server reports inside a response that has `ok: 1`.
 pub(super) fn statement_errors(answer: &Document) -> impl Iterator<Item = Error> {
     let errors = answer.get_array("writeErrors").into_iter().flatten().filter_map(|error| error.as_document());
     errors.map(|error| {
@@ -101,13 +103,13 @@ fn refused_document(error: &Error) -> Option<RefusedDocument<'_>> {
     Some(RefusedDocument { index, code, message, rule: details.as_ref().and_then(|it| it.get("details")) })
 }
 
-/// The server's or the driver's words, without the commands and topologies that they quote.
+/// Returns the server's or the driver's error message, without the commands and topology dumps that they include.
 pub(crate) fn spoken(error: &Error) -> String {
     let rule = refused_document(error).and_then(|first| first.rule);
     match (of_server(error), &*error.kind) {
         (Some((UNAUTHORIZED, words)), _) => {
             let words = words.split(',').next().unwrap_or_default().replace("{ ", "");
-            format!("{words}; the url needs a user with the role readWrite on the database")
+            format!("{words}; the user in the URL needs the readWrite role on the database")
         }
         (Some((_, words)), _) => rule.map_or_else(|| words.to_owned(), |rule| format!("{words}: {rule}")),
         (None, ErrorKind::ServerSelection { message, .. }) if is_incompatible(message) => {
@@ -115,7 +117,7 @@ pub(crate) fn spoken(error: &Error) -> String {
         }
         (None, ErrorKind::ServerSelection { message, .. }) => no_primary(message),
         (None, ErrorKind::Authentication { message, .. }) => {
-            format!("{message} Look at the url's user and password, and at authSource, which is often admin")
+            format!("{message} Check the user and password in the URL, and authSource, which is often admin")
         }
         (None, ErrorKind::InvalidArgument { message, .. }) => message.clone(),
         (None, kind) => error.get_custom::<String>().cloned().unwrap_or_else(|| kind.to_string()),
@@ -127,24 +129,26 @@ fn is_incompatible(message: &str) -> bool {
     message.starts_with("Server at ") && message.contains("wire version")
 }
 
-/// The driver has what it knows of each server in its message only.
+/// Summarises a server selection error. The driver exposes the state of each server only in the message text, so this
+/// parses the message.
 fn no_primary(message: &str) -> String {
     let server = |known: &str| {
         let after = |key, end| known.split_once(key).and_then(|(_, rest)| rest.split(end).next());
         let state = after("Error: Kind: ", ", labels").or_else(|| after("Type: ", ",")).unwrap_or_default();
-        let state = if state.starts_with("Unknown") { "silent" } else { state };
+        let state = if state.starts_with("Unknown") { "no response" } else { state };
         format!("{}: {state}", known.split(',').next().unwrap_or_default())
     };
     let servers: Vec<String> = message.split("Address: ").skip(1).map(server).collect();
     if servers.is_empty() {
-        return "no server is of the replica set that the url names; look at its replicaSet".to_owned();
+        return "no server belongs to the replica set named in the URL; check the replicaSet option".to_owned();
     }
     let remedy = if message.contains("RsGhost") {
         "; a new replica set needs rs.initiate()"
     } else if message.contains("UnknownIssuer") {
-        "; name the certificate authority with tlsCAFile or SSL_CERT_FILE (for Amazon DocumentDB, the RDS bundle)"
+        "; set the certificate authority with tlsCAFile or SSL_CERT_FILE (for Amazon DocumentDB, use the RDS \
+         bundle)"
     } else {
         ""
     };
-    format!("no primary answers ({}){remedy}", servers.join("; "))
+    format!("no primary is reachable ({}){remedy}", servers.join("; "))
 }

@@ -1,10 +1,10 @@
-//! Fence documents, in `tenure_flow_fence`: one for each flow.
+//! Fence documents. The collection `tenure_flow_fence` has one for each flow.
 //!
 //! ```text
-//! { _id: "acme.trades", lineage, epoch, attempt, holder,      who may write
+//! { _id: "acme.trades", lineage, epoch, attempt, holder,      the writer that holds the fence
 //!   seq, nonce, position,                                     the last durable batch
-//!   origin, about, at,                                        what the position speaks of
-//!   session }                                                 whose open transaction a claim may end
+//!   origin, about, at,                                        the position's scope; time of the last update
+//!   session }                                                 the session whose transaction a claim may abort
 //! ```
 
 use std::collections::BTreeMap;
@@ -32,7 +32,7 @@ use crate::{
 
 pub(super) const FENCES: &str = "tenure_flow_fence";
 
-/// A fence document, as it was read.
+/// A parsed fence document.
 pub(super) struct Fence {
     pub(super) stored: StoredFence,
     pub(super) session: Bson,
@@ -41,7 +41,8 @@ pub(super) struct Fence {
     position: Option<String>,
 }
 
-/// The fences of these flows as a majority knows them: only that cannot be taken back.
+/// Reads the fences of these flows with majority read concern, because only majority-committed data cannot be rolled
+/// back.
 pub(super) async fn read(database: &Database, flows: &[FlowId]) -> Result<BTreeMap<FlowId, Fence>, Error> {
     let ids: Vec<&str> = flows.iter().map(FlowId::as_str).collect();
     let found = database.collection(FENCES).find(doc! { "_id": { "$in": ids } }).await?;
@@ -49,7 +50,8 @@ pub(super) async fn read(database: &Database, flows: &[FlowId]) -> Result<BTreeM
 }
 
 fn parsed(document: &Document) -> Option<(FlowId, Fence)> {
-    // MongoDB has no unsigned numbers, so the bits are kept. An export and an import narrow small ones.
+    // MongoDB has no unsigned integers, so the bits are stored as an `i64`. An export and import may narrow small
+    // values to `i32`.
     let number =
         |name| document.get_i64(name).or_else(|_| document.get_i32(name).map(i64::from)).ok().map(|n| n as u64);
     let text = |name| document.get_str(name).ok().map(str::to_owned);
@@ -65,16 +67,17 @@ fn parsed(document: &Document) -> Option<(FlowId, Fence)> {
     Some((FlowId::new(&text("_id")?).ok()?, fence))
 }
 
-/// What a claim does next.
+/// The next step of a claim.
 pub(super) enum Step {
-    /// The fence is as the claim wants it, or above it.
+    /// The claim is complete: the fence already has the claimed values, or a greater token.
     Done(Result<Claimed, ClaimError>),
-    /// This statement of an `update`, and then a look at what became of it.
+    /// Run this `update` statement, then read the fence again to see the outcome.
     Write(Document),
 }
 
-/// A claim, one step further. It is repeated until it is done, so lost answers and races need no rule of their own. A
-/// greater origin forgets the position, and so does a claim of other rows than the position is about.
+/// Decides the next step of a claim from the current fence. The caller repeats this until the claim is done, so lost
+/// responses and races need no special handling. The position is discarded if the grant has a greater origin, or if the
+/// claim's scope (`about`) differs from the stored one.
 pub(super) fn claim(found: Option<&Fence>, grant: &Grant, about: Option<&str>, session: &Bson) -> Step {
     let mut set = held_by(grant.token, grant.holder);
     set.extend(doc! { "session": session, "origin": grant.origin as i64 });
@@ -103,7 +106,8 @@ pub(super) fn claim(found: Option<&Fence>, grant: &Grant, about: Option<&str>, s
     Step::Write(statement(&grant.flow, as_found, set))
 }
 
-/// Moves a flow's fence on by one batch, if it is as the writer believes.
+/// Builds the statement that advances a flow's fence by one batch, provided that the fence has the values that the
+/// writer expects.
 pub(super) fn advance(batch: &Submission<Encoded>, nonce: Nonce) -> Document {
     let mut set = doc! { "seq": batch.seq as i64, "nonce": nonce.0 as i64 };
     set.extend(batch.load.batch.position.iter().map(|position| ("position".to_owned(), Bson::from(&*position.0))));

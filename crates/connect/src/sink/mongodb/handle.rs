@@ -27,12 +27,16 @@ pub(super) struct SinkHandle {
 }
 
 impl SinkHandle {
-    /// Asked for at once, answered in the future.
+    /// Queues a claim immediately, and returns a future for its result.
     fn raise(&self, grant: &Grant, shape: Option<Arc<Shape>>) -> BoxFuture<'static, Result<Claimed, ClaimError>> {
         let (tell, told) = oneshot::channel();
         drop(self.hub.claims.send(Claim { grant: grant.clone(), shape, tell, progress: Progress::default() }));
-        let gone =
-            |_| Err(ClaimError::Failed(Reason::new(Code::SinkUnreachable, "mongodb: the sink's task has ended")));
+        let gone = |_| {
+            Err(ClaimError::Failed(Reason::new(
+                Code::SinkUnreachable,
+                "mongodb: the sink's background task has exited",
+            )))
+        };
         Box::pin(told.unwrap_or_else(gone))
     }
 }

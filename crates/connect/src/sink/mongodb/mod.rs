@@ -1,9 +1,10 @@
-//! The MongoDB sink: flows of one node share one session, and with it one transaction at a time.
+//! The MongoDB sink. The flows of a node share one server session, and so run one transaction at a time.
 //!
-//! A transaction moves the fences first, then inserts, then commits. A commit is a message of its own here, so a process
-//! can always freeze with locks. In this order they all lie behind its fences, which name its session: a claim that meets
-//! a locked fence ends that session. A new transaction ends whatever the last one of its session left open, so no attempt
-//! lands behind another.
+//! A transaction first advances the fences, then inserts, then commits. In MongoDB the commit is a separate message, so
+//! a process can always freeze while it holds locks. Because the fences come first, a transaction that holds any lock
+//! also holds its fences, and each fence names the session. A claim that finds a locked fence kills that session.
+//! Starting a transaction aborts whatever the session's previous transaction left open, so an earlier attempt cannot
+//! commit after a later one.
 
 mod address;
 mod rejected;
@@ -41,7 +42,7 @@ pub(crate) use self::{address::parse_url, error::spoken};
 use super::{FlowSink, Hub, committer_task::Group, refusals::Refusals};
 use crate::world::World;
 
-/// One database, as one user.
+/// The hub for one database and user.
 pub(super) struct MongoDbHub {
     shared: Arc<Shared>,
     claims: mpsc::UnboundedSender<Claim>,
@@ -49,7 +50,7 @@ pub(super) struct MongoDbHub {
 }
 
 impl MongoDbHub {
-    /// Starts the hub's tasks, which end with it. Nothing is connected before the first claim.
+    /// Starts the hub's tasks, which exit when the hub is dropped. No connection is opened before the first claim.
     pub(super) fn start(url: &str, application_name: &str, world: Arc<dyn World>) -> MongoDbHub {
         let shared = Arc::new(Shared::new(url, application_name, Arc::clone(&world)));
         let (answers, answered) = mpsc::unbounded_channel();
@@ -61,7 +62,7 @@ impl MongoDbHub {
         MongoDbHub { shared, claims, group: Group::start(world, super::nonces(), vec![writer], answered) }
     }
 
-    /// A flow's handle.
+    /// Creates the sink handle for one flow.
     pub(super) fn handle(
         self: &Arc<Self>,
         sink: &MongoDbSink,
@@ -83,7 +84,10 @@ impl Hub for MongoDbHub {
             };
             tokio::select! {
                 tokens = look => tokens,
-                () = shared.world.sleep(ANSWER_MAX) => Err(Reason::new(Code::SinkUnreachable, "mongodb: no answer to a look")),
+                () = shared.world.sleep(ANSWER_MAX) => Err(Reason::new(
+                    Code::SinkUnreachable,
+                    "mongodb: the fence query timed out",
+                )),
             }
         })
     }

@@ -1,4 +1,4 @@
-//! Records that are kept aside, in the transaction of the batch that they came with.
+//! Stores rejected records, in the same transaction as the batch that they came with.
 
 use mongodb::{
     ClientSession, Collection, Database,
@@ -17,9 +17,10 @@ use crate::{
     },
 };
 
-/// Their collection.
+/// The name of the collection that holds rejected records.
 pub const REJECTED: &str = "tenure_rejected";
-/// A validator's words quote the document, which may be as large as one can be.
+/// Maximum length of a stored error message, in bytes. A validator's message quotes the document, which may itself have
+/// the maximum size.
 const ERROR_MAX: usize = 4096;
 
 pub(super) async fn make_collection(database: &Database) -> Result<(), Error> {
@@ -53,7 +54,7 @@ fn document(batch: &Submission<Encoded>, Rejected { error, raw, length }: &Rejec
     }
 }
 
-/// Removes the oldest of these flows once in a while. Nobody waits for that.
+/// Occasionally deletes the oldest rejected records of these flows, in a background task.
 pub(super) fn forget_old(shared: &Shared, database: &Database, members: &[Member<Encoded>]) {
     let each = members
         .iter()
@@ -64,7 +65,10 @@ pub(super) fn forget_old(shared: &Shared, database: &Database, members: &[Member
         let aside = database.collection(REJECTED);
         shared.world.spawn(Box::pin(async move {
             if let Err(error) = trim(&aside, &flows).await {
-                warn!(error = spoken(&error), "the oldest records of {REJECTED} stay until the next time");
+                warn!(
+                    error = spoken(&error),
+                    "cannot delete the oldest records from {REJECTED}; will retry at the next cleanup"
+                );
             }
         }));
     }

@@ -1,4 +1,4 @@
-//! What a hub's tasks share: the client, its one session, and a watch over work that takes long.
+//! State shared by a hub's tasks: the client, its single session, and a watchdog for slow operations.
 
 use std::{
     sync::{Arc, Mutex, PoisonError, Weak},
@@ -15,15 +15,16 @@ use tokio::sync::OnceCell;
 use super::address::{ANSWER_MAX, MongoDbClient};
 use crate::{sink::rejected::AsideCounts, world::World};
 
-/// Work that has no answer after this long is looked after: batches take milliseconds.
+/// Time after which the watchdog pings the server about a pending operation. A batch normally takes milliseconds.
 const WATCHED_AFTER: Duration = Duration::from_secs(3);
-/// A server ends a transaction after a minute, so an answer that takes longer is lost.
+/// Maximum time to wait for an operation. The server aborts a transaction after a minute, so a response that takes
+/// longer has been lost.
 const WORK_MAX: Duration = Duration::from_secs(70);
-/// For a name's lookup, the search for a primary, and the login.
+/// Timeout for resolving the host name, finding the primary and logging in.
 const OPEN_MAX: Duration = Duration::from_secs(20);
 
-const STANDALONE: &str = "a standalone server has no transactions. A replica set of one member is enough: start it \
-                          with `mongod --replSet rs0`, then run rs.initiate()";
+const STANDALONE: &str = "a standalone server does not support transactions. A replica set with one member is \
+                          enough: start it with `mongod --replSet rs0`, then run rs.initiate()";
 
 pub(super) struct Shared {
     url: Box<str>,
@@ -31,16 +32,16 @@ pub(super) struct Shared {
     pub(super) world: Arc<dyn World>,
     pub(super) kept: AsideCounts,
     connected: OnceCell<Connected>,
-    /// Why work takes long, for as long as its watch lasts.
+    /// The reason why the current operation is slow. It is set only while the watchdog runs.
     note: Mutex<Weak<Reason>>,
 }
 
-/// Made once: the driver renews its connections by itself.
+/// The client and its session. They are created once, because the driver reconnects automatically.
 pub(super) struct Connected {
     pub(super) client: MongoDbClient,
-    /// Locked while the writer works.
+    /// The hub's only session. The writer holds the lock while it works.
     pub(super) session: tokio::sync::Mutex<ClientSession>,
-    /// Stands in each fence that this hub has claimed.
+    /// The session's ID, which is stored in every fence that this hub has claimed.
     pub(super) session_id: Bson,
 }
 
@@ -61,13 +62,16 @@ impl Shared {
         tokio::select! {
             biased;
             connected = self.connected.get_or_try_init(|| Box::pin(self.connect())) => connected,
-            () = self.world.sleep(OPEN_MAX) => Err(Reason::new(Code::SinkUnreachable, "mongodb: no answer to the login")),
+            () = self.world.sleep(OPEN_MAX) => Err(Reason::new(
+                Code::SinkUnreachable,
+                "mongodb: timed out while connecting and logging in",
+            )),
         }
     }
 
     async fn connect(&self) -> Result<Connected, Reason> {
         let client = MongoDbClient::new(&self.url, &self.application_name).await?;
-        // Older than `hello`, and known to every server that speaks the protocol.
+        // `isMaster` is older than `hello`, so every MongoDB-compatible server supports it.
         let server = client.database.run_command(doc! { "isMaster": 1 }).await.map_err(|error| client.blame(&error))?;
         let is_router = server.get_str("msg").is_ok_and(|kind| kind == "isdbgrid");
         if !is_router && !server.contains_key("setName") && !server.contains_key("isreplicaset") {
@@ -80,11 +84,13 @@ impl Shared {
         Ok(Connected { client, session: session.into(), session_id })
     }
 
-    /// While the other side of a select waits for the server: says so, and ends when the server is silent. One that
-    /// answers is waited for, since cutting it off would only give it the same work again.
+    /// A watchdog to run in a `select!` next to an operation. It reports the sink as slow, and completes when the
+    /// server misses two pings in a row or the operation times out. A server that responds to pings gets more time,
+    /// because cancelling would only make it redo the same work.
     pub(super) async fn watch(&self, client: &MongoDbClient) -> Reason {
-        let slow =
-            Arc::new(client.reason(Code::SinkSlow, "the server is busy, or waits for a majority of its members"));
+        let slow = Arc::new(
+            client.reason(Code::SinkSlow, "the server is busy, or is waiting for a majority of the replica set"),
+        );
         let (since, mut was_silent) = (self.world.now(), false);
         while self.world.now().since(since) < WORK_MAX {
             if !was_silent {
@@ -100,10 +106,10 @@ impl Shared {
             was_silent = is_silent;
             *self.note.lock().unwrap_or_else(PoisonError::into_inner) = Arc::downgrade(&slow);
         }
-        client.reason(Code::SinkUnreachable, "the server does not answer")
+        client.reason(Code::SinkUnreachable, "the server is not responding")
     }
 
-    /// What somebody waits for.
+    /// Returns the reason why an operation is slow, if the watchdog is tracking one.
     pub(super) fn noted(&self) -> Option<Reason> {
         self.note.lock().unwrap_or_else(PoisonError::into_inner).upgrade().as_deref().cloned()
     }

@@ -1,4 +1,5 @@
-//! From a cell to a value of BSON. No digit is lost unless the flow asks for a double, and no name is an operator.
+//! Converts cells to BSON values. No digits are lost unless the flow asks for a double, and no field name is
+//! interpreted as an operator.
 
 use indexmap::IndexMap;
 use mongodb::bson::{DateTime, RawBson, RawDocumentBuf, raw::CStr};
@@ -8,10 +9,11 @@ use tenure_core::flow::spec::FieldType;
 
 use crate::{codec::compare_numbers, record::Cell, sink::rejected::json, timestamp::unix_millis};
 
-/// From 1973 to 5138. Seconds and microseconds since 1970 lie outside, and would become wrong times.
+/// The range of integers that are accepted as milliseconds since 1970: the years 1973 to 5138. Timestamps in seconds or
+/// microseconds fall outside it, so they cannot be misread.
 const MILLISECONDS: std::ops::Range<i64> = 100_000_000_000..100_000_000_000_000;
 
-/// The cell as that type, or without one as what it is.
+/// Converts the cell to the `wanted` type or, if there is none, to the BSON type that matches its JSON type.
 pub(super) fn value(cell: Cell<'_>, wanted: Option<FieldType>) -> Result<RawBson, String> {
     match (cell, wanted) {
         (Cell::Null, _) => Ok(RawBson::Null),
@@ -23,7 +25,7 @@ pub(super) fn value(cell: Cell<'_>, wanted: Option<FieldType>) -> Result<RawBson
 }
 
 pub(super) fn key(name: &str) -> Result<&CStr, String> {
-    name.try_into().map_err(|_| format!("the name {name:?} holds a NUL character"))
+    name.try_into().map_err(|_| format!("the field name {name:?} contains a NUL character"))
 }
 
 fn typed(text: &str, wanted: FieldType) -> Result<RawBson, String> {
@@ -31,23 +33,23 @@ fn typed(text: &str, wanted: FieldType) -> Result<RawBson, String> {
     let (value, kind) = match wanted {
         FieldType::String => return Ok(text.into()),
         _ if bare.is_empty() => return Ok(RawBson::Null),
-        FieldType::Long => (long(bare).map(RawBson::Int64), "whole number of 64 bits"),
+        FieldType::Long => (long(bare).map(RawBson::Int64), "64-bit integer"),
         FieldType::Double => (bare.parse().ok().filter(|it: &f64| it.is_finite()).map(RawBson::Double), "number"),
         FieldType::Decimal => (decimal(bare), "number of up to 34 digits"),
         FieldType::Date => {
             let millis = long(bare).filter(|it| MILLISECONDS.contains(it)).or_else(|| unix_millis(bare));
             let date = millis.map(|millis| RawBson::DateTime(DateTime::from_millis(millis)));
-            (date, "time such as 2026-01-31T12:00:00Z, nor milliseconds since 1970")
+            (date, "timestamp such as 2026-01-31T12:00:00Z, or milliseconds since 1970")
         }
     };
-    value.ok_or_else(|| format!("{:?} is no {kind}", beginning(text)))
+    value.ok_or_else(|| format!("{:?} is not a {kind}", beginning(text)))
 }
 
-/// The codec has checked the text, and its depth.
+/// Converts JSON text to BSON. The codec has already validated the text and limited its depth.
 fn of_json(text: &str) -> Result<RawBson, String> {
     Ok(match text.as_bytes().first() {
         Some(b'{') => {
-            // Of a name that comes twice the last value counts, as in the codec. BSON would keep both.
+            // If a key occurs twice, the last value wins, as in the codec. BSON would keep both.
             let mut document = RawDocumentBuf::new();
             for (name, member) in parsed::<IndexMap<String, &RawValue>>(text)? {
                 document.append(key(&name)?, of_json(member.get())?);
@@ -61,7 +63,10 @@ fn of_json(text: &str) -> Result<RawBson, String> {
         Some(b't' | b'f') => RawBson::Boolean(parsed(text)?),
         Some(b'n') => RawBson::Null,
         _ => number(text).ok_or_else(|| {
-            format!("no number of MongoDB holds {}; name it under `fields`, with `type: string`", beginning(text))
+            format!(
+                "no MongoDB number type can hold {}; list the field under `fields` with `type: string`",
+                beginning(text)
+            )
         })?,
     })
 }
@@ -70,23 +75,24 @@ fn parsed<'t, T: Deserialize<'t>>(text: &'t str) -> Result<T, String> {
     serde_json::from_str(text).map_err(|error| error.to_string())
 }
 
-/// The first of long, double and decimal that gives the number back.
+/// Converts a number to the first of long, double and decimal that represents it without loss.
 fn number(text: &str) -> Option<RawBson> {
     if !text.contains(['.', 'e', 'E']) {
         return text.parse().ok().map(RawBson::Int64).or_else(|| decimal(text));
     }
-    // Any fifteen digits come back.
+    // A double preserves any number with up to 15 significant digits.
     let comes_back = |double: &f64| double.is_normal() && text.len() <= 16 || is_same(text, &format!("{double:e}"));
     text.parse().ok().filter(comes_back).map(RawBson::Double).or_else(|| decimal(text))
 }
 
-/// Also where it is written as `7.0` or `1e3`.
+/// Parses an integer, including forms such as `7.0` and `1e3`.
 fn long(text: &str) -> Option<i64> {
     let nearest = || text.parse::<f64>().ok().map(|double| double as i64);
     text.parse().ok().or_else(|| nearest().filter(|whole| is_same(text, &whole.to_string())))
 }
 
-/// The library is given nothing but numbers, and its answer is checked: it also takes words, and clamps exponents.
+/// Parses a `Decimal128` without loss. Both the input and the result are checked, because the BSON library also accepts
+/// words such as `NaN` and clamps exponents.
 fn decimal(text: &str) -> Option<RawBson> {
     let text = text.strip_prefix('+').unwrap_or(text);
     let power = text.split_once(['e', 'E']).map_or(Ok(0), |(_, power)| power.parse::<i32>()).ok()?;

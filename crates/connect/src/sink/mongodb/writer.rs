@@ -1,4 +1,4 @@
-//! The writer: one session, one transaction at a time.
+//! The MongoDB writer, which runs one transaction at a time on the hub's session.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -25,23 +25,24 @@ use crate::sink::{
     committer_task::{Answers, Order, cut},
 };
 
-/// What is not aborted by then ends with the session's next transaction, or by the next claim.
+/// Maximum time to wait for an abort. A transaction that is still open afterwards is aborted by the session's next
+/// transaction or by the next claim.
 const ABORT_MAX: Duration = Duration::from_millis(200);
 
 const ADD_ON_CONFLICT: &str = "; if the feed repeats stored records, set `on_conflict: skip` or `update` in the sink";
 const OTHER_KEY: &str = "; `on_conflict` does not apply to this key (see docs/mongodb.md)";
 
-/// Ends when the hub does.
+/// Runs the committer's commands until the hub is dropped.
 pub(super) async fn run(shared: Arc<Shared>, mut orders: mpsc::UnboundedReceiver<Order<Encoded>>, answers: Answers) {
     while let Some(order) = orders.recv().await {
-        // A cut may arrive after its batch was answered.
+        // A cancellation may arrive after its batch has completed, and is then ignored.
         if let Order::Do(batch, work) = order {
             drop(answers.send((batch, attend(&shared, work, cut(&mut orders, batch)).await)));
         }
     }
 }
 
-/// Does the work, unless it is cut off or the server falls silent.
+/// Does the work, unless it is cancelled or the server stops responding.
 async fn attend(shared: &Shared, work: Work<Encoded>, cut_off: impl Future<Output = ()>) -> Answer {
     let connected = match shared.connected().await {
         Ok(connected) => connected,
@@ -51,7 +52,10 @@ async fn attend(shared: &Shared, work: Work<Encoded>, cut_off: impl Future<Outpu
     let mut writer = Writer { shared, client, session };
     let answer = tokio::select! {
         answer = writer.work_on(work) => answer.unwrap_or_else(|refusal| refusal),
-        () = cut_off => Answer::Ambiguous(client.reason(Code::SinkUnreachable, "cut off: a permit ended")),
+        () = cut_off => Answer::Ambiguous(client.reason(
+            Code::SinkUnreachable,
+            "the write was cancelled because the node's session lease could not be confirmed in time",
+        )),
         silence = shared.watch(client) => Answer::Ambiguous(silence),
     };
     writer.abort().await;
@@ -64,7 +68,7 @@ struct Writer<'w> {
     session: &'w mut ClientSession,
 }
 
-/// An error is the answer of work that ended early.
+/// The result of one step of the work. `Err` holds the final result of work that ended early.
 type Step<T = ()> = Result<T, Answer>;
 
 impl Writer<'_> {
@@ -77,7 +81,8 @@ impl Writer<'_> {
             }
             Work::Commit { nonce, members, until } => self.commit(nonce, &members, &until).await?,
             Work::Probe(member) => {
-                // It is rolled back, but what it locks has to lie behind the fence, too.
+                // A probe is rolled back, but it must lock the fence before anything else too, so that a claim can find
+                // and abort it.
                 let members = [member];
                 let has_moved = self.begin(&members, Nonce(0)).await;
                 if !has_moved.map_err(|error| self.meaning(&error, Some(&members[0].what.target)))? {
@@ -101,15 +106,17 @@ impl Writer<'_> {
             .await
             .map_err(|error| self.meaning(&error, None))?;
         if until.first().is_some_and(|end| self.shared.world.now() >= end) {
-            return Err(self.again("a permit ended before the commit"));
+            return Err(self.again(
+                "the node's session lease could not be confirmed in time, so the transaction was not committed",
+            ));
         }
-        // The driver repeats a commit by itself, so no error of it is sure. The next attempt finds out.
+        // The driver retries a commit automatically, so no error proves that it failed. The next attempt finds out.
         self.session.commit_transaction().await.map_err(|error| Answer::Ambiguous(self.client.blame(&error)))?;
         rejected::forget_old(self.shared, &self.client.database, members);
         Ok(())
     }
 
-    /// Begins a transaction with the members' fences. True if all of them have moved.
+    /// Starts a transaction and advances the members' fences. Returns whether all of them advanced.
     async fn begin(&mut self, members: &[Member<Encoded>], nonce: Nonce) -> Result<bool, Error> {
         self.session.start_transaction().await?;
         let statements: Vec<Document> = members.iter().map(|member| fence::advance(&member.what, nonce)).collect();
@@ -126,8 +133,9 @@ impl Writer<'_> {
         }
     }
 
-    /// Whose fences did not move. A transaction also sees what no majority has yet, and that proves no earlier attempt,
-    /// so they are read outside of it.
+    /// Finds the members whose fences did not advance. The fences are read outside the transaction, because a
+    /// transaction also sees writes that are not yet majority-committed, and those do not prove that an earlier attempt
+    /// committed.
     async fn fenced(&mut self, members: &[Member<Encoded>]) -> Step<Answer> {
         self.abort().await;
         let flows: Vec<FlowId> = members.iter().map(|member| member.what.flow.clone()).collect();
@@ -140,13 +148,14 @@ impl Writer<'_> {
         };
         let fenced: Vec<_> = members.iter().filter_map(other).collect();
         Ok(if fenced.is_empty() {
-            self.again("no majority of the members confirms what is written")
+            self.again("a majority of the replica set has not confirmed the latest writes")
         } else {
             Answer::Fenced(fenced)
         })
     }
 
-    /// Whose fences somebody has locked: found by halves, in transactions that are rolled back.
+    /// Finds the members whose fences another transaction has locked, by bisecting with transactions that are rolled
+    /// back.
     async fn held(&mut self, members: &[Member<Encoded>]) -> Step<Answer> {
         let (mut flows, mut parts) = (Vec::new(), vec![members]);
         while let Some(part) = parts.pop() {
@@ -188,7 +197,8 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// What an error before the commit means that is no fault of a flow's row.
+    /// Converts an error that occurred before the commit, and was not caused by a flow's row, into the result of the
+    /// work.
     fn meaning(&self, error: &Error, collection: Option<&Target>) -> Answer {
         let place = collection.map(|name| format!("collection {name}: ")).unwrap_or_default();
         let (target, reason) = (collection.cloned(), self.client.reason(Code::SinkRefuses, place + &spoken(error)));
