@@ -1,4 +1,4 @@
-//! What is done within a transaction: claims, batches, and trials of rows.
+//! The work that is done inside an SQLite transaction: claims, batches and probes.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -25,19 +25,20 @@ use crate::sink::{
     committer::{Answer, Fault, Member, Nonce, Payload, RefusedRow, RowRefusal, Target, refuses_all, too_many},
 };
 
-/// The file's tables, as far as they are known.
+/// Cached information about the tables in the database file.
 pub(super) struct Tables {
-    /// How the file is called in reasons.
+    /// The file's name, for use in reasons.
     file: String,
-    /// True if Tenure's own were there when last seen.
+    /// Whether Tenure's own tables existed when they were last checked.
     own: bool,
-    /// SQLite counts the changes to a file's tables.
+    /// The last seen `schema_version`, which SQLite increments on every schema change.
     version: Option<i64>,
     layouts: HashMap<Target, Arc<Layout>>,
     aside: RejectedCounts,
 }
 
-/// A batch that would only move the position past rows that nobody stores.
+/// Returns an error if the batch stores no row and too many consecutive rows have been rejected. Committing it would
+/// only advance the position past rows that are not stored.
 fn refuses_too_often(member: &Member<Rows>, refused: &[RefusedRow]) -> Option<Halt> {
     let load = &member.what.load;
     let all = member.aside.len() + refused.len();
@@ -62,13 +63,13 @@ impl Tables {
         Tables { file, own: false, version: None, layouts: HashMap::new(), aside: RejectedCounts::default() }
     }
 
-    /// After a transaction that was not committed, and in another file.
+    /// Clears the cache. Call this after a rollback, or when a different file is opened.
     pub(super) fn forget(&mut self) {
         self.own = false;
         self.layouts.clear();
     }
 
-    /// Forgets the users' tables if somebody changed one. At the start of each transaction.
+    /// Clears the cached layouts if the schema has changed. Call this at the start of each transaction.
     pub(super) fn refresh(&mut self, db: &Connection) -> rusqlite::Result<()> {
         let version = db.prepare_cached("PRAGMA schema_version")?.query_row([], |row| row.get(0))?;
         if self.version.replace(version) != Some(version) {
@@ -91,10 +92,10 @@ impl Tables {
                 && let Err(error) = self.layout(table, || table.ensure(db))
             {
                 if db.is_autocommit() {
-                    // It has ended the transaction for all.
+                    // The error has rolled back the transaction, so it affects all the claims.
                     return Err(error);
                 }
-                // One flow's unusable table is no other flow's trouble.
+                // An unusable table fails only the claim of its own flow.
                 return Ok(Err(ClaimError::Failed(self.reason(&error))));
             }
             fence::claim(db, &claim.grant, claim.table.as_ref().map(|table| &*table.about))
@@ -102,7 +103,8 @@ impl Tables {
         claims.iter().map(one).collect()
     }
 
-    /// To be committed if the answer is [`Answer::Done`], and else to be undone.
+    /// Advances the members' fences and writes their rows. The caller must commit if the result is
+    /// [`WorkResult::Done`], and roll back otherwise.
     pub(super) fn commit(
         &mut self,
         db: &Connection,
@@ -110,7 +112,7 @@ impl Tables {
         members: &[Member<Rows>],
     ) -> rusqlite::Result<Answer> {
         if !self.has_own(db)? {
-            // Another file is here now, or somebody removed the tables: each flow has to claim anew.
+            // The file has been replaced or Tenure's tables have been dropped, so every flow must claim again.
             return Ok(Answer::Fenced(members.iter().map(|member| (member.what.flow.clone(), None)).collect()));
         }
         let mut fenced = Vec::new();
@@ -138,10 +140,10 @@ impl Tables {
         Ok(Answer::Done { aside })
     }
 
-    /// Tells whether these rows of one flow would end a transaction. To be undone in any case.
+    /// Tests whether these rows of one flow would abort a transaction. The caller must always roll back.
     pub(super) fn probe(&mut self, db: &Connection, member: &Member<Rows>) -> rusqlite::Result<Answer> {
         match self.insert(db, member) {
-            // Rows that are only refused are found again, and kept aside, at the commit.
+            // Rows that fail without aborting the transaction are found again at the commit, and rejected there.
             Ok(_) => Ok(Answer::Done { aside: Vec::new() }),
             Err(halt) => self.halted(halt, member, true),
         }
@@ -172,7 +174,7 @@ impl Tables {
                 let detail = format!("{}: {}", self.file, told.error);
                 Answer::Unfit { target: None, reason: Reason::new(Code::SinkRefuses, detail) }
             }
-            // Others must not suffer: the flow that is named is tried again without them.
+            // To avoid failing the other flows, name this flow so that it is retried without them.
             Halt::Row(told) => refused(told, Fault::Row, target, member),
             Halt::Flow(told) => refused(told, Fault::Flow, target, member),
         })
@@ -196,7 +198,7 @@ impl Tables {
         Ok(layout)
     }
 
-    /// An error as people read it: the file, and SQLite's own words.
+    /// Converts an error into a reason with the file's name and SQLite's message.
     pub(super) fn reason(&self, error: &rusqlite::Error) -> Reason {
         let code = match Meaning::of(error) {
             Meaning::Later | Meaning::Doubt => Code::SinkUnreachable,

@@ -1,8 +1,8 @@
-//! How values arrive in a column: as they came, whatever SQLite makes of the column's type.
+//! Binds values so that they are stored unchanged, whatever SQLite infers from the column's type.
 //!
-//! SQLite knows no types but *affinities*, and finds them in the letters of the declared type
-//! ("Datatypes In SQLite", 3.1). `varchar` is a text and `bigint` a number, as everybody expects; but
-//! `string`, `uuid` and `timestamptz` are numbers, too, and "0012" becomes 12 there.
+//! SQLite has *affinities* instead of types, and derives them from substrings of the declared type ("Datatypes In
+//! SQLite", 3.1). As expected, `varchar` is text and `bigint` is numeric. But `string`, `uuid` and `timestamptz` are
+//! numeric too, so in such a column "0012" becomes 12.
 
 use std::borrow::Cow;
 
@@ -13,23 +13,24 @@ use rusqlite::{
 
 use crate::record::Cell;
 
-/// What a column does to a value on its way in.
+/// How a column converts the values that are inserted into it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Keeps {
-    /// Every value as text, spelled as it came.
+    /// Every value is stored as text, exactly as it was written.
     Text,
-    /// Numbers, and texts that look like one become one: it was asked for.
+    /// The column is meant to be numeric, so text that looks like a number is converted to one.
     Numbers,
-    /// Each value as it is.
+    /// Every value is stored as it is.
     Anything,
-    /// The same as `Numbers`, by accident: the type's name means something else.
+    /// The column converts like `Numbers`, but unintentionally: its type name does not mean a number.
     NumbersByAccident,
-    /// By the same accident, in a table that an earlier Tenure made and filled: it goes on as it was.
+    /// The column is unintentionally numeric, but an earlier release of Tenure created and filled it, so it keeps its
+    /// behaviour.
     NumbersAsEver,
 }
 
-/// Names that SQLite takes for numbers because it does not know them, and that do mean numbers. Every other
-/// name that it does not know means a text, with `uuid`, `date` or the name of an enumeration in it.
+/// Type names that SQLite treats as numeric only because it does not recognise them, but that do mean numbers. Any
+/// other unrecognised name, such as `uuid`, `date` or the name of an enum, means text.
 const NUMBERS: [&str; 14] = [
     "numeric",
     "decimal",
@@ -46,14 +47,14 @@ const NUMBERS: [&str; 14] = [
     "bigserial",
     "oid",
 ];
-/// Names that are taken for whole numbers because of three letters in them.
+/// Type names that SQLite treats as integers only because they contain "int".
 const NO_INTEGERS: [&str; 2] = ["interval", "point"];
-/// What may stand behind a type in a column's definition.
+/// Keywords that can follow the type in a column definition.
 const CONSTRAINTS: [&str; 11] =
     ["constraint", "primary", "not", "null", "unique", "check", "default", "collate", "references", "generated", "as"];
 
 impl Keeps {
-    /// What a column of that declared type does, by SQLite's rules.
+    /// Returns the behaviour of a column with this declared type, following SQLite's affinity rules.
     pub(super) fn of(declared: &str) -> Keeps {
         let name = declared.to_ascii_lowercase();
         let has = |letters: &[&str]| letters.iter().any(|letters| name.contains(letters));
@@ -71,12 +72,12 @@ impl Keeps {
         }
     }
 
-    /// In a STRICT table, which knows only a handful of types and means them.
+    /// Returns the behaviour of a column in a `STRICT` table, which allows only a few types and enforces them.
     pub(super) fn of_strict(declared: &str) -> Keeps {
         if declared.eq_ignore_ascii_case("any") { Keeps::Anything } else { Keeps::of(declared) }
     }
 
-    /// True if an empty text is no value of this column.
+    /// Returns whether the column holds numbers, so that an empty string is not a meaningful value in it.
     pub(super) fn takes_numbers(self) -> bool {
         match self {
             Keeps::Numbers | Keeps::NumbersAsEver => true,
@@ -84,7 +85,7 @@ impl Keeps {
         }
     }
 
-    /// The cell as the column takes it without harm.
+    /// Converts a cell to the value to bind, so that the column stores it without loss.
     pub(super) fn value(self, cell: Cell<'_>) -> Value<'_> {
         Value(match (cell, self) {
             (Cell::Null, _) => ValueRef::Null,
@@ -95,12 +96,13 @@ impl Keeps {
             (Cell::Bool(b), _) => ValueRef::Integer(b.into()),
             (Cell::Number(number), Keeps::Text) => ValueRef::Text(number.as_bytes()),
             (Cell::Number(number), Keeps::Anything) => exactly(number),
-            // SQLite makes a number of the text, the same one as of a text that somebody else writes.
+            // Numbers other than integers are bound as text, so SQLite converts them exactly as it would for any other
+            // client.
             (Cell::Number(number), _) => number.parse().map_or(ValueRef::Text(number.as_bytes()), ValueRef::Integer),
         })
     }
 
-    /// True if the column would keep something else than what came, and nobody asked for that.
+    /// Returns whether the column would unintentionally change this value.
     pub(super) fn changes(self, cell: Cell<'_>) -> bool {
         self == Keeps::NumbersByAccident
             && match cell {
@@ -111,8 +113,8 @@ impl Keeps {
     }
 }
 
-/// A column's type as Tenure declares it: as it was asked for, but for names that mean a text. They get the
-/// word `text` beside them, by which SQLite knows them, and people still read the name.
+/// Returns the type to declare for a new column. This is the requested type, except that the word `text` is added to a
+/// name that means text but that SQLite would treat as numeric. The original name stays visible to users.
 pub(super) fn declared(asked: &str) -> Cow<'_, str> {
     let name = type_name(asked);
     if Keeps::of(name) != Keeps::NumbersByAccident {
@@ -120,16 +122,16 @@ pub(super) fn declared(asked: &str) -> Cow<'_, str> {
     }
     let (word, rest) = asked.split_at(asked.find(|c: char| !is_of_word(c)).unwrap_or(asked.len()));
     match word.to_ascii_lowercase().as_str() {
-        // Only "blob" stands for a column that leaves everything as it is.
+        // Only a type that contains "blob" stores every value unchanged.
         "any" => format!("{word} blob{rest}"),
-        // The three letters would win.
+        // These names contain "int", which takes precedence over "text", so the name is replaced.
         known if NO_INTEGERS.contains(&known) => format!("text{rest}"),
         _ => format!("{word} text{rest}"),
     }
     .into()
 }
 
-/// The type alone, without the constraints behind it.
+/// Returns the type name without the constraints that follow it.
 fn type_name(asked: &str) -> &str {
     let is_constraint =
         |part: &&str| words(part).next().is_some_and(|word| CONSTRAINTS.iter().any(|c| c.eq_ignore_ascii_case(word)));
@@ -145,27 +147,27 @@ fn is_of_word(c: char) -> bool {
     c.is_alphanumeric() || c == '_'
 }
 
-/// A number for a column that leaves it as it is: in SQLite's own form if that says the same, digit by digit,
-/// and else as text.
+/// Converts a number for a column that has no affinity: to an SQLite integer or real if that preserves every digit, and
+/// otherwise to text.
 fn exactly(number: &str) -> ValueRef<'_> {
     let text = ValueRef::Text(number.as_bytes());
     if let Ok(whole) = number.parse() {
         return ValueRef::Integer(whole);
     }
     match number.parse() {
-        // Whole numbers stay whole: a long id is no measurement.
+        // Integers are never converted to floats, because a long ID must stay exact.
         Ok(float) if number.contains(['.', 'e', 'E']) && says_the_same(float, number) => ValueRef::Real(float),
         _ => text,
     }
 }
 
 fn says_the_same(float: f64, number: &str) -> bool {
-    // Any fifteen digits survive in a float; most numbers end here.
+    // A float preserves any 15 significant digits, which covers most numbers.
     let is_short = number.len() <= 16 && !number.contains(['e', 'E']);
     is_short || (float.is_finite() && digits(&format!("{float:e}")) == digits(number))
 }
 
-/// A number's digits without the zeros around them, and where its point is before the first of them.
+/// Returns a number's significant digits, and the position of the decimal point relative to the first of them.
 fn digits(number: &str) -> Option<(String, i64)> {
     let (digits, exponent) = number.split_once(['e', 'E']).unwrap_or((number, "0"));
     let (whole, fraction) = digits.split_once('.').unwrap_or((digits, ""));
@@ -179,19 +181,19 @@ fn digits(number: &str) -> Option<(String, i64)> {
     Some((significant.trim_end_matches('0').to_owned(), point.checked_add(exponent.parse().ok()?)?))
 }
 
-/// True if SQLite would make a number of that text.
+/// Returns whether SQLite would convert this text to a number.
 fn is_number(text: &str) -> bool {
     let text = text.trim_matches([' ', '\t', '\n', '\x0b', '\x0c', '\r']);
-    // Rust knows words such as "inf", which SQLite does not.
+    // Check the characters too, because Rust parses words such as "inf" and SQLite does not.
     text.bytes().all(|b| b.is_ascii_digit() || b"+-.eE".contains(&b)) && text.parse::<f64>().is_ok()
 }
 
-/// True if the number of that text reads as the text did.
+/// Returns whether the text is an integer that is formatted back to the same text.
 fn is_plain(text: &str) -> bool {
     text.parse::<i64>().is_ok_and(|whole| whole.to_string() == text)
 }
 
-/// A cell as it is bound to a statement.
+/// A cell's value, ready to be bound to a statement.
 pub(super) struct Value<'a>(ValueRef<'a>);
 
 impl ToSql for Value<'_> {
@@ -206,7 +208,7 @@ mod tests {
 
     use super::*;
 
-    /// What is in the one column after that insert, with its kind.
+    /// Inserts `value` into a column of the declared type, and returns the value that SQLite stored.
     fn stored(declared: &str, value: &dyn ToSql) -> types::Value {
         let db = Connection::open_in_memory().unwrap();
         db.execute_batch(&format!("CREATE TABLE t (v {declared})")).unwrap();
@@ -398,7 +400,7 @@ mod tests {
             };
             assert_eq!(Keeps::NumbersByAccident.changes(Cell::Text(value)), !kept, "{value:?}");
         }
-        assert!(!Keeps::Numbers.changes(Cell::Text("0012")), "it was asked for");
+        assert!(!Keeps::Numbers.changes(Cell::Text("0012")), "the column is meant to be numeric");
         assert!(!Keeps::NumbersByAccident.changes(Cell::Number("1.50")));
         assert!(Keeps::NumbersByAccident.changes(Cell::Number("123456789012345678901234567890")));
     }

@@ -1,24 +1,24 @@
-//! Whose fault an error is, by SQLite's extended result code. A row is put aside for its own fault only: what
-//! is not known to be one stops the flow, which loses nothing by that.
+//! Classifies errors by SQLite's extended result code. A row is rejected only if the error is known to be caused by
+//! that row. Any other error fails the flow, which loses no data.
 
 use rusqlite::{Connection, Error, ffi};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Fault {
-    /// The row breaks a rule of its table; another one would pass.
+    /// The row violates a constraint of its table. Other rows may still succeed.
     Row,
-    /// Nothing can get into the table: it is missing or changed, its trigger is broken, or we have no rights.
+    /// No row can be written to the table: it is missing or has changed, its trigger is broken, or access is denied.
     Table,
-    /// Others hold the file, or it cannot be opened or moved within now. Nothing was committed.
+    /// The file is locked by another connection, or cannot be opened or used at the moment. Nothing was committed.
     Later,
-    /// The disk failed or is full, which may happen after a commit was written.
+    /// The disk failed or is full. The commit may already have been written.
     Doubt,
-    /// Anything else: a damaged file, a read-only one, a mistake of ours.
+    /// Any other error, such as a corrupt or read-only file, or a bug in Tenure.
     Other,
 }
 
 impl Fault {
-    /// Of an error that a statement ended with.
+    /// Classifies the error of a statement.
     pub(super) fn of(error: &Error) -> Fault {
         let Some(code) = error.sqlite_extended_error_code() else { return Fault::Other };
         match code {
@@ -29,17 +29,17 @@ impl Fault {
             | ffi::SQLITE_CONSTRAINT_PRIMARYKEY
             | ffi::SQLITE_CONSTRAINT_ROWID
             | ffi::SQLITE_CONSTRAINT_UNIQUE => Fault::Row,
-            // The table's own rules, in a trigger's RAISE, in a virtual table, or in a function.
+            // These come from the table's own rules: a trigger's `RAISE`, a virtual table or a function.
             ffi::SQLITE_CONSTRAINT_TRIGGER | ffi::SQLITE_CONSTRAINT_VTAB | ffi::SQLITE_CONSTRAINT_FUNCTION => {
                 Fault::Row
             }
-            // No whole number for an INTEGER PRIMARY KEY.
+            // The value for an `INTEGER PRIMARY KEY` is not an integer.
             ffi::SQLITE_MISMATCH => Fault::Row,
-            // A value above a thousand million bytes.
+            // A value is larger than one billion bytes.
             ffi::SQLITE_TOOBIG => Fault::Row,
-            // Missing tables and columns, and whatever an expression cannot take: see `of_row`.
+            // This covers missing tables and columns, and values that an expression cannot handle (see `of_row`).
             ffi::SQLITE_ERROR | ffi::SQLITE_ERROR_MISSING_COLLSEQ | ffi::SQLITE_AUTH => Fault::Table,
-            // With a rollback journal SQLite itself sees that the file was replaced.
+            // With a rollback journal, SQLite itself detects that the file was replaced.
             ffi::SQLITE_READONLY_DBMOVED => Fault::Later,
             _ => match code & 0xff {
                 ffi::SQLITE_BUSY
@@ -54,9 +54,9 @@ impl Fault {
         }
     }
 
-    /// Of an error that a row met on its way in by that statement. A table's generated columns, indexes and
-    /// checks may compute something that fails for this row alone ("malformed JSON"), and SQLite has no code of
-    /// its own for that; but then the statement itself is still right.
+    /// Classifies an error from inserting one row with the statement `insert`. A generated column, index or check may
+    /// fail for this row alone ("malformed JSON"), and SQLite has no specific code for that. Such an error counts as
+    /// the row's if the statement can still be prepared.
     pub(super) fn of_row(error: &Error, db: &Connection, insert: &str) -> Fault {
         let is_right = || db.prepare(insert).is_ok();
         match Fault::of(error) {
@@ -66,7 +66,7 @@ impl Fault {
     }
 }
 
-/// An error in our own words, as SQLite would give it.
+/// Builds an SQLite error with our own message.
 pub(super) fn said(code: std::ffi::c_int, words: String) -> Error {
     Error::SqliteFailure(ffi::Error::new(code), Some(words))
 }

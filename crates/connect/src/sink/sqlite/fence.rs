@@ -1,5 +1,5 @@
-//! Fence rows in SQLite. Everything here happens within a transaction that holds the file's write
-//! lock, so that reading and deciding cannot be overtaken.
+//! Fence rows in SQLite. Every change is made inside a transaction that holds the file's write lock, so a row cannot
+//! change between being read and being updated.
 
 use rusqlite::{Connection, OptionalExtension, Row, params};
 use tenure_core::{
@@ -16,13 +16,13 @@ use crate::record::Position;
 
 const NOW: &str = "strftime('%Y-%m-%dT%H:%M:%fZ', 'now')";
 
-/// The fence row of a flow.
+/// Reads the fence row of a flow.
 pub(super) fn read(db: &Connection, flow: &FlowId) -> rusqlite::Result<Option<StoredFence>> {
     let sql = "SELECT lineage, epoch, attempt, holder, seq, nonce FROM tenure_flow_fence WHERE flow = ?";
     db.prepare_cached(sql)?.query_row([flow.as_str()], stored).optional()
 }
 
-/// SQLite knows no unsigned numbers; the bits are kept.
+/// Parses a fence row. SQLite has no unsigned integers, so the bits are stored as an `i64`.
 fn stored(row: &Row<'_>) -> rusqlite::Result<StoredFence> {
     let number = |at: usize| row.get::<_, i64>(at).map(|n| n as u64);
     let holder: String = row.get(3)?;
@@ -34,8 +34,8 @@ fn stored(row: &Row<'_>) -> rusqlite::Result<StoredFence> {
     })
 }
 
-/// Raises the fence to the grant's token. A greater origin forgets the position, and so does a claim of
-/// something else than the position is about, which counts as an origin of its own.
+/// Raises the fence to the grant's token. A greater origin discards the position. So does a claim with a different
+/// position scope (`about`), which counts as a new origin.
 pub(super) fn claim(
     db: &Connection,
     grant: &Grant,
@@ -71,7 +71,8 @@ pub(super) fn claim(
     Ok(Ok(claimed))
 }
 
-/// Moves a flow's fence row on by one batch, if it is exactly as the writer believes; false if not.
+/// Advances a flow's fence row by one batch. Returns false, and changes nothing, if the row does not have exactly the
+/// values that the writer expects.
 pub(super) fn advance<P>(
     db: &Connection,
     what: &Submission<P>,

@@ -1,11 +1,11 @@
-//! The database file: how it is opened, how a busy one is waited for, and how it is left when it is no longer
-//! the one that people see.
+//! The database file: opening it, waiting while it is locked, and closing it after it has been moved, replaced or
+//! deleted.
 //!
-//! | the file | its journal |
+//! | file | journal mode |
 //! | --- | --- |
-//! | is new | a write-ahead log (WAL): readers and the writer do not wait for each other |
-//! | was there | stays as it is: others may have reasons, such as readers without the right to write |
-//! | is on a network file system | never a WAL, which needs memory that all processes share |
+//! | new | write-ahead log (WAL), so readers and the writer do not block each other |
+//! | existing | unchanged, because its users may need that mode, such as for readers without write permission |
+//! | on a network file system | never WAL, which needs memory that all processes share |
 
 use std::{
     collections::BTreeMap,
@@ -28,36 +28,38 @@ use tracing::warn;
 use super::{fault::said, fence};
 use crate::disk::Disk;
 
-/// So often SQLite itself waits a few milliseconds before we look whether the file is still wanted.
+/// Number of times that the busy handler sleeps for a few milliseconds before it returns, so that the caller can check
+/// whether to keep waiting.
 const BUSY_SLICE_TRIES: i32 = 25;
-/// So often, 10 ms apart, another journal is asked for: that needs the file for itself for a moment, and
-/// another process may do the same.
+/// Number of attempts, 10 ms apart, to change the journal mode. The change briefly needs exclusive access to the file,
+/// and another process may be trying the same.
 const JOURNAL_TRIES: u32 = 100;
-/// So often a file that has moved is asked to take in its log, an eighth of a second each: readers of it may
-/// be in the way.
+/// Number of attempts, of about 125 ms each, to checkpoint the log of a file that has moved. Its readers may block the
+/// checkpoint.
 const LEAVE_TRIES: u32 = 16;
 
 /// An open database file.
 pub(super) struct File {
     pub(super) db: Connection,
     path: PathBuf,
-    /// Where it is without links: there is its log, too.
+    /// The path with symbolic links resolved. The write-ahead log is next to this path.
     real: PathBuf,
     device: u64,
-    /// Its write-ahead log, if it has one, and the index of that.
+    /// The identities of the write-ahead log and of its index, if they exist.
     log: [Option<Identity>; 2],
 }
 
-/// Device and inode.
+/// A file's device and inode numbers.
 type Identity = (u64, u64);
-/// What the names of the log and of its index end with.
+/// The file name suffixes of the write-ahead log and of its index.
 const LOG: [&str; 2] = ["-wal", "-shm"];
 
 impl File {
     pub(super) fn open(path: &Path) -> rusqlite::Result<File> {
         let disk = Disk::under(path);
         if disk == Disk::Network {
-            warn!(path = %path.display(), "the SQLite file is on a network file system: do not count on its locks, and keep its flows on one machine");
+            warn!(path = %path.display(), "the SQLite file is on a network file system, where locks are unreliable; \
+                                           keep all of its flows on one machine");
         }
         File::open_on(path, disk)
     }
@@ -72,36 +74,37 @@ impl File {
         } else if pages == 0 && disk != Disk::Fuse {
             journal(&db, "WAL")?;
         }
-        // A commit is on the disk before it counts; without a WAL that takes the directory, too.
+        // Sync every commit to disk. Without a WAL, that requires syncing the directory too.
         db.execute_batch("PRAGMA synchronous = EXTRA")?;
-        // Reading opens the log.
+        // The first read opens the write-ahead log.
         db.query_row("SELECT count(*) FROM sqlite_schema", [], |_| Ok(()))?;
         let real = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
         let device = identity(&real).map_or(0, |(device, _)| device);
         let file = File { db, device, log: [None; 2], path: path.to_owned(), real };
         let log = file.log_there();
         if matches!(log, [Some(_), None]) {
-            // The index holds the locks. Another connection of this process still has one that is gone, which
-            // would be taken for this one's, and no other process would see its locks.
+            // The log's index holds the locks. Another connection of this process still has a deleted index open. This
+            // connection would share it, and no other process would see its locks.
             thread::sleep(Duration::from_millis(10));
-            return Err(said(ffi::SQLITE_BUSY, "its former write-ahead log is still in use".to_owned()));
+            return Err(said(ffi::SQLITE_BUSY, "the file's previous write-ahead log is still in use".to_owned()));
         }
         Ok(File { log, ..file })
     }
 
-    /// Starts a transaction that writes.
+    /// Begins a write transaction.
     pub(super) fn begin(&mut self) -> rusqlite::Result<()> {
         self.db.execute_batch("BEGIN IMMEDIATE")?;
-        // Its users may have given it a log since it was opened.
+        // Another client may have switched the file to WAL mode since it was opened.
         if self.log[0].is_none() {
             self.log = self.log_there();
         }
         Ok(())
     }
 
-    /// True if what is written goes where nobody looks: another file is at the path, or none, or its log is gone.
+    /// Returns whether writes no longer reach the file at the configured path, because the file was replaced or
+    /// deleted, or its log is gone.
     pub(super) fn has_moved(&self) -> bool {
-        // A link may lead elsewhere by now.
+        // A symbolic link may point to a different file by now.
         self.is_replaced()
             || identity(&self.path) != identity(&self.real)
             || (self.log[0].is_some() && self.log != self.log_there())
@@ -109,22 +112,22 @@ impl File {
 
     fn is_replaced(&self) -> bool {
         let mut moved: c_int = 0;
-        // SQLite compares the inode with that of the file which it has open, but not the device.
+        // SQLite compares the inode with that of the open file, but not the device.
         let asked = self.db.file_control(DEFAULT_NAME, FileControl::HasMoved(&mut moved));
         asked.is_err() || moved != 0 || identity(&self.real).is_none_or(|(device, _)| device != self.device)
     }
 
-    /// Gives up a file that has moved. Its log may still be at the old place, where SQLite would take it for the
-    /// new file's and spoil that. So the rows in it go where they belong, and then it goes.
+    /// Closes a file that has moved. Its log may still be at the old path, where SQLite would apply it to the new file
+    /// and corrupt it. So the log is checkpointed into the old file and then removed.
     pub(super) fn leave(self) {
         let there = self.log_there();
-        // A log that is where it was, beside its own file, is read by the next connection.
+        // If the log is still next to its own file, the next connection will read it.
         if self.log[0].is_none() || (self.log[0] == there[0] && !self.is_replaced()) {
             return;
         }
         let busy = || self.db.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get::<_, i64>(0));
         let empty = (0..LEAVE_TRIES).any(|_| matches!(busy(), Ok(0)));
-        // Other processes that leave the file wait for the lock, and then find no log, or a new one.
+        // Other processes that are closing this file wait for the lock, and then find either no log or a new one.
         let locked = (0..LEAVE_TRIES).any(|_| self.db.execute_batch("BEGIN IMMEDIATE").is_ok());
         let there = self.log_there();
         if there[0].is_some() && there[0] == self.log[0] {
@@ -132,7 +135,9 @@ impl File {
                 self.tidied(fs::remove_file(self.beside(LOG[0])));
             } else {
                 let kept = self.beside("-wal.former");
-                warn!(log = %kept.display(), "the SQLite file that was here before lacks its last rows, because others kept reading it; if it still exists, put this file beside it, named as it is with -wal at the end");
+                warn!(log = %kept.display(), "cannot checkpoint the previous SQLite file because other processes are \
+                                              reading it, so it lacks its last rows; to recover them, move this log \
+                                              next to that file and give it the file's name followed by -wal");
                 self.tidied(fs::rename(self.beside(LOG[0]), kept));
             }
         }
@@ -143,7 +148,10 @@ impl File {
 
     fn tidied(&self, done: io::Result<()>) {
         if let Err(error) = done {
-            warn!(path = %self.path.display(), %error, "the write-ahead log of an SQLite file that is gone cannot be removed, and is in the way of the new file");
+            warn!(
+                path = %self.path.display(), %error,
+                "cannot remove the write-ahead log of a moved or deleted SQLite file; it conflicts with the new file"
+            );
         }
     }
 
@@ -158,7 +166,7 @@ impl File {
     }
 }
 
-/// Asks for another journal, for as long as others are in the way by chance.
+/// Sets the journal mode, retrying while another connection has the file locked.
 fn journal(db: &Connection, mode: &str) -> rusqlite::Result<()> {
     let ask = || db.query_row(&format!("PRAGMA journal_mode = {mode}"), [], |_| Ok(()));
     for _ in 1..JOURNAL_TRIES {
@@ -171,8 +179,9 @@ fn journal(db: &Connection, mode: &str) -> rusqlite::Result<()> {
 }
 
 fn in_wal_elsewhere() -> rusqlite::Error {
-    let words = "it is on a network file system and has a write-ahead log, which does not work there, and others have \
-                 it open; end them once, or move the file to a local disk";
+    let words = "the file is on a network file system and uses a write-ahead log, which does not work there; the mode \
+        cannot be changed while other processes have the file open; close them once, or move the file to a local \
+        disk";
     said(ffi::SQLITE_CANTOPEN, words.to_owned())
 }
 
@@ -180,8 +189,8 @@ fn identity(path: &Path) -> Option<Identity> {
     fs::metadata(path).ok().map(|found| (found.dev(), found.ino()))
 }
 
-/// SQLite's own busy handler sleeps up to 100 ms; several busy processes take turns faster with
-/// short sleeps, and the process id keeps them out of step.
+/// The busy handler. SQLite's own sleeps for up to 100 ms, but competing processes take turns faster with short sleeps.
+/// The process ID varies the delay so that they do not retry in step.
 fn wait_a_little(tries: i32) -> bool {
     let step = 1 + (std::process::id() as u64 + tries as u64 * 7) % 9;
     thread::sleep(Duration::from_millis(step));
@@ -193,7 +202,7 @@ pub(super) fn is_busy(error: &rusqlite::Error) -> bool {
     matches!(error.sqlite_error_code(), Some(DatabaseBusy | DatabaseLocked))
 }
 
-/// Reads fences without the thread.
+/// Reads the fencing tokens of these flows on a separate connection, without involving the writer thread.
 pub(super) fn look(path: &Path, flows: &[FlowId]) -> Result<BTreeMap<FlowId, Token>, Reason> {
     let read = || -> rusqlite::Result<BTreeMap<FlowId, Token>> {
         let db = Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_ONLY)?;
@@ -222,10 +231,12 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let path = home.path().join("x.db");
         assert_eq!(mode(&File::open_on(&path, Disk::Network).unwrap().db), "delete");
-        // Somebody turned it on, or an earlier Tenure did.
+        // Another client, or an earlier release of Tenure, has enabled WAL mode.
         let other = Connection::open(&path).unwrap();
         other.execute_batch("PRAGMA journal_mode = WAL; CREATE TABLE t (n)").unwrap();
-        let Err(error) = File::open_on(&path, Disk::Network) else { panic!("another one has it open") };
+        let Err(error) = File::open_on(&path, Disk::Network) else {
+            panic!("opening must fail while another connection has the file open")
+        };
         assert!(error.to_string().contains("move the file to a local disk"), "{error}");
         drop(other);
         assert_eq!(mode(&File::open_on(&path, Disk::Network).unwrap().db), "delete");

@@ -1,14 +1,13 @@
-//! The SQLite sink: one database file, shared by the flows of this process (and by other
-//! processes), written by one thread of its own.
+//! The SQLite sink. A database file is shared by the flows of this process, and possibly by other processes. One
+//! dedicated thread writes to it.
 //!
-//! SQLite has one writer at a time in any case. The thread builds everything before `BEGIN
-//! IMMEDIATE`, so that the file is locked for the flush only; a busy file is waited for and is
-//! never a flow's failure. A process frozen within that window stalls the file for everybody, and
-//! nothing remote can end it.
+//! SQLite allows only one writer at a time anyway. The thread prepares everything before `BEGIN IMMEDIATE`, so the file
+//! is locked only for the flush. If the file is busy, the thread waits, and this never fails a flow. A process that
+//! freezes while it holds the lock blocks every writer of the file, and cannot be terminated remotely.
 //!
-//! The file belongs to its users, too. It may be there already, with tables and a journal of its own
-//! (`column`, `file`), and it may be moved, replaced or deleted at any time: a batch counts when it is
-//! in the file that is at the path, and the fence rows in there say what comes next (`thread`).
+//! Users can access the file too. It may already exist with its own tables and journal mode (see `column` and `file`),
+//! and it may be moved, replaced or deleted at any time. A batch counts as committed only if it is in the file that is
+//! currently at the path, and the fence rows in that file decide what is written next (see `thread`).
 
 mod rejected;
 mod batch;
@@ -51,12 +50,13 @@ use super::{
 };
 use crate::{record::Batch, world::World};
 
-/// What to know before nodes on several machines share a flow with this sink. The fence of one file stops
-/// nobody who writes another.
-pub const ONE_MACHINE: &str = "an SQLite file belongs to one machine: a node on another one writes a file of its own, \
-    with everything in it once more; keep the flow on one machine with `placement.require`, or use PostgreSQL";
+/// The warning for a flow with an SQLite sink that may run on several machines. The fence in one file cannot stop a
+/// node that writes to another file.
+pub const ONE_MACHINE: &str = "an SQLite file belongs to one machine: a node on another machine writes its own file \
+                               and stores all records again; keep the flow on one machine with `placement.require`, \
+                               or use PostgreSQL";
 
-/// One database file.
+/// The hub for one database file.
 pub struct SqliteHub {
     path: PathBuf,
     jobs: std_mpsc::Sender<Job>,
@@ -64,7 +64,7 @@ pub struct SqliteHub {
     closing: Arc<AtomicBool>,
 }
 
-/// One flow's batch on its way to the thread.
+/// One flow's batch, as it is passed to the writer thread.
 #[derive(Debug)]
 struct Rows {
     batch: Batch,
@@ -88,22 +88,21 @@ impl Payload for Rows {
 }
 
 impl SqliteHub {
-    /// The one name of a database file, so that two spellings of a path share a hub.
+    /// Returns the canonical path of a database file, so that different paths to the same file share a hub.
     ///
     /// # Errors
-    /// The directory does not exist or cannot be read.
+    /// Fails if the directory does not exist or cannot be read.
     pub(super) fn address(path: &str) -> Result<PathBuf, Reason> {
         let path = Path::new(path);
         let directory = path.parent().filter(|d| !d.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        let name = path.file_name().ok_or_else(|| unreadable(path, "it names no file"))?;
+        let name = path.file_name().ok_or_else(|| unreadable(path, "the path has no file name"))?;
         let directory = directory.canonicalize().map_err(|error| unreadable(path, &error.to_string()))?;
         let path = directory.join(name);
-        // A link to the file is the file.
+        // Resolve a symbolic link to the file too, if the file exists.
         Ok(path.canonicalize().unwrap_or(path))
     }
 
-    /// Starts the thread. Nothing is opened before the first claim. Must be called within a tokio
-    /// runtime.
+    /// Starts the writer thread. The file is not opened before the first claim. Must be called inside a Tokio runtime.
     pub(super) fn start(path: PathBuf, world: Arc<dyn World>) -> SqliteHub {
         let (jobs, orders) = std_mpsc::channel();
         let (answer, answers) = mpsc::unbounded_channel();
@@ -118,7 +117,7 @@ impl SqliteHub {
         SqliteHub { path, jobs, group, closing }
     }
 
-    /// A flow's handle.
+    /// Creates the sink handle for one flow.
     pub(super) fn handle(self: &Arc<Self>, sink: &Sqlite, about: Box<str>, refusals: Refusals) -> SqliteSink {
         SqliteSink { hub: Arc::clone(self), table: Arc::new(Table::of(sink, about)), refusals }
     }
@@ -126,13 +125,14 @@ impl SqliteHub {
 
 impl Drop for SqliteHub {
     fn drop(&mut self) {
-        // A thread that waits for a busy file gives up.
+        // This makes the thread stop waiting for a busy file.
         self.closing.store(true, Ordering::Release);
     }
 }
 
 impl Hub for SqliteHub {
-    /// On a connection of its own: readers are never locked out, and the thread may be waiting.
+    /// Reads the fences on a separate connection, because the writer thread may be waiting for the write lock, which
+    /// readers do not need.
     fn look(&self, flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, Token>, Reason>> {
         let path = self.path.clone();
         Box::pin(async move {
@@ -150,8 +150,7 @@ pub struct SqliteSink {
 }
 
 impl SqliteSink {
-    /// A claim of the table, or, without one, of the fence alone. Asked for at once, answered in
-    /// the future.
+    /// Queues a claim immediately, and returns a future for its result. Without `table`, only the fence is raised.
     fn raise(
         &self,
         grant: &Grant,
@@ -159,11 +158,11 @@ impl SqliteSink {
     ) -> impl Future<Output = Result<Claimed, ClaimError>> + use<> {
         let (tell, told) = oneshot::channel();
         let sent = self.hub.jobs.send(Job::Claim(Claim { grant: grant.clone(), table, tell }));
-        // The hub lives at least as long as the claim.
+        // Keep the hub alive until the claim has completed.
         let hub = Arc::clone(&self.hub);
         async move {
             let gone = || {
-                let detail = format!("{}: the sink's thread has ended", hub.path.display());
+                let detail = format!("{}: the sink's writer thread has exited", hub.path.display());
                 ClaimError::Failed(Reason::new(Code::SinkUnreachable, detail))
             };
             sent.map_err(|_| gone())?;

@@ -1,4 +1,4 @@
-//! Records that are kept aside, in the transaction of the batch that they came with.
+//! Stores rejected records, in the same transaction as the batch that they came with.
 
 use std::collections::HashMap;
 
@@ -17,16 +17,16 @@ use crate::{
     },
 };
 
-/// So many may be there beyond [`ASIDE_KEPT`]: to find the oldest one that stays, SQLite passes all that do,
-/// which is too much for each batch.
+/// Number of records by which a flow may exceed [`MAX_REJECTED_PER_FLOW`] before its oldest are deleted. To find the
+/// cut-off, SQLite scans all the records that are kept, which is too slow to do for every batch.
 const BEYOND: usize = ASIDE_KEPT / 10;
 
-/// How many records of each flow came in since older ones were forgotten.
+/// The number of records rejected per flow since its oldest ones were last deleted.
 #[derive(Default)]
 pub(super) struct RejectedCounts(HashMap<FlowId, usize>);
 
 impl RejectedCounts {
-    /// Keeps aside what the batch brought, and the rows that the table refused.
+    /// Stores the batch's rejected records and the rows that the table rejected.
     pub(super) fn keep(
         &mut self,
         db: &Connection,
@@ -45,13 +45,13 @@ impl RejectedCounts {
             "INSERT INTO tenure_rejected (flow, lineage, epoch, attempt, seq, error, raw, length, at)
              VALUES (?, ?, ?, ?, ?, ?, ?, ?, strftime('%Y-%m-%dT%H:%M:%fZ', 'now'))",
         )?;
-        // Older ones of the same batch would be forgotten at once.
+        // Skip the oldest records of an oversized batch, because they would be deleted immediately.
         for rejected in &all[all.len().saturating_sub(ASIDE_KEPT)..] {
             let (seq, length) = (member.what.seq as i64, rejected.length as i64);
             let raw = Raw(&rejected.raw);
             insert.execute(params![flow, lineage as i64, epoch as i64, attempt, seq, rejected.error, raw, length])?;
         }
-        // What was there before is not known at first.
+        // The number of records already stored is unknown at first, so start with a cleanup.
         let since = self.0.entry(member.what.flow.clone()).or_insert(BEYOND);
         *since += all.len();
         if *since >= BEYOND {
@@ -68,7 +68,7 @@ fn forget(db: &Connection, flow: &str) -> rusqlite::Result<()> {
     db.prepare_cached(sql)?.execute(params![flow, ASIDE_KEPT as i64]).map(drop)
 }
 
-/// Text where it is text, so that people can read it.
+/// A record's bytes, bound as text if they are valid UTF-8 so that users can read them, and as a blob otherwise.
 struct Raw<'r>(&'r [u8]);
 
 impl ToSql for Raw<'_> {

@@ -1,4 +1,4 @@
-//! The user's table and Tenure's own.
+//! The user's table and Tenure's own tables in an SQLite file.
 
 use std::sync::Arc;
 
@@ -11,33 +11,33 @@ use super::{
     fault::said,
 };
 
-/// A flow's table, as its document has it.
+/// A flow's table, as its document describes it.
 #[derive(Debug)]
 pub(super) struct Table {
-    /// Same table and columns, written in the same way: same target.
+    /// The committer's name for the table. It is the same for flows with the same table, columns and `on_conflict`.
     pub(super) target: Arc<str>,
-    /// See [`crate::sink::about`].
+    /// The scope of the flow's position. See [`crate::sink::position_scope`].
     pub(super) about: Box<str>,
     pub(super) columns: Vec<Box<str>>,
     name: Box<str>,
     create: String,
     on_conflict: Option<OnConflict>,
-    /// An empty text is NULL where a column takes numbers.
+    /// Whether an empty string becomes NULL in numeric columns.
     pub(super) empty_as_null: bool,
 }
 
-/// A table as it really is, and how a row gets in.
+/// A table's actual definition in the file, and the statement that inserts a row.
 #[derive(Debug)]
 pub(super) struct Layout {
     pub(super) insert: String,
-    /// In the order of the flow's columns.
+    /// Each column's affinity, in the order of the flow's columns.
     pub(super) keeps: Vec<Keeps>,
-    /// True if rows of it refer to others, which SQLite may check as late as at the commit.
+    /// Whether the table has foreign keys, which SQLite may not check until the commit.
     pub(super) refers: bool,
 }
 
-/// `tenure_flow_fence`: one row per flow, the greatest token that was claimed and the last durable
-/// batch. `tenure_rejected`: the newest records that were kept aside, per flow.
+/// SQL that creates Tenure's tables. `tenure_flow_fence` has one row per flow, with the greatest token claimed and the
+/// last durable batch. `tenure_rejected` has each flow's newest rejected records.
 const OWN: &str = "
 CREATE TABLE IF NOT EXISTS tenure_flow_fence (
     flow TEXT NOT NULL PRIMARY KEY,
@@ -68,8 +68,8 @@ impl Table {
         }
         let how = match on_conflict {
             None => "",
-            Some(OnConflict::Skip) => ", known rows skipped",
-            Some(OnConflict::Update) => ", known rows updated",
+            Some(OnConflict::Skip) => ", on_conflict: skip",
+            Some(OnConflict::Update) => ", on_conflict: update",
         };
         Table {
             target: format!("{}({}){how}", sink.table, columns.join(", ")).into(),
@@ -82,20 +82,21 @@ impl Table {
         }
     }
 
-    /// Makes the table if it is missing, and makes sure that rows could go in. Within a transaction.
+    /// Creates the table if it is missing, and checks that rows can be inserted. Must be called inside a transaction.
     pub(super) fn ensure(&self, db: &Connection) -> rusqlite::Result<Layout> {
         db.execute(&self.create, [])?;
         let layout = self.layout(db)?;
         for (column, _) in self.columns.iter().zip(&layout.keeps).filter(|(_, keeps)| **keeps == Keeps::NumbersAsEver) {
             warn!(
                 table = %self.name, %column,
-                "SQLite takes the type of this column for a number, so a text such as 0012 becomes 12 in it, as it did before; to keep texts, make the table anew with the type text"
+                "SQLite treats this column's type as numeric, so text such as 0012 is stored as 12, as in \
+                 earlier releases; to preserve text, recreate the table with the type text"
             );
         }
         Ok(layout)
     }
 
-    /// The table as it is now.
+    /// Reads the table's current definition.
     pub(super) fn layout(&self, db: &Connection) -> rusqlite::Result<Layout> {
         let keeps = self.columns.iter().map(|column| self.keeps(db, column)).collect::<rusqlite::Result<_>>()?;
         let refers = "SELECT EXISTS (SELECT 1 FROM pragma_foreign_key_list(?))";
@@ -111,7 +112,7 @@ impl Table {
         Ok(Layout { insert, keeps, refers })
     }
 
-    /// A column that is not listed, such as `rowid`, has no type.
+    /// Returns a column's affinity. A column that is not listed in the schema, such as `rowid`, has no type.
     fn keeps(&self, db: &Connection, column: &str) -> rusqlite::Result<Keeps> {
         let sql = "SELECT c.type, t.strict, s.sql FROM pragma_table_info(?1) c
              JOIN pragma_table_list(?1) t LEFT JOIN sqlite_schema s ON s.type = 'table' AND s.name = t.name
@@ -129,19 +130,20 @@ impl Table {
         Ok(found.optional()?.unwrap_or(Keeps::Anything))
     }
 
-    /// True if an earlier Tenure made that column, with the type as it stood in the document.
+    /// Returns whether an earlier release of Tenure created this column, with the type exactly as written in the flow
+    /// document.
     fn is_of_old(&self, made_by: Option<String>, column: &str, declared: &str) -> bool {
         let ours = format!("create table {} (", quoted(&self.name)).to_lowercase();
         let column = format!("{} {declared}", quoted(column)).to_lowercase();
         made_by.is_some_and(|sql| sql.to_lowercase().strip_prefix(&ours).is_some_and(|rest| rest.contains(&column)))
     }
 
-    /// The columns by which a row is known: the primary key, or the only unique index, of those that the flow
-    /// fills.
+    /// Returns the columns that identify a row: the primary key, or else the only unique index. Only keys whose columns
+    /// the flow writes are considered.
     fn key(&self, db: &Connection) -> rusqlite::Result<Vec<String>> {
         let names = |sql: &str, of: &str| -> rusqlite::Result<Option<Vec<String>>> {
             let mut query = db.prepare(sql)?;
-            // An index on an expression has parts without a name.
+            // The columns of an expression index have no name.
             let found: Option<Vec<String>> =
                 query.query_map([of], |row| row.get(0))?.collect::<rusqlite::Result<_>>()?;
             let is_filled = |name: &String| self.columns.iter().any(|column| column.eq_ignore_ascii_case(name));
@@ -161,7 +163,9 @@ impl Table {
             Ok([key]) => Ok(key),
             Err(keys) => {
                 let words = format!(
-                    "{} has no primary key of the flow's columns, and {} unique indexes of them instead of one; make one, or leave `on_conflict` out",
+                    "{} has no primary key among the flow's columns, and {} unique indexes on them; \
+                     `on_conflict` needs a primary key or exactly one unique index; create one, or remove \
+                     `on_conflict`",
                     self.name,
                     keys.len()
                 );
@@ -171,8 +175,8 @@ impl Table {
     }
 }
 
-/// The end of an INSERT that says what to do with a row whose key is there. Rows go in one by one, so of two
-/// with one key in the same batch the second finds the first.
+/// Builds the `ON CONFLICT` clause of an `INSERT`. Rows are inserted one at a time, so if two rows of a batch have the
+/// same key, the second conflicts with the first.
 fn conflict_clause(on: Option<OnConflict>, key: &[String], columns: &[Box<str>]) -> String {
     let is_key = |column: &str| key.iter().any(|part| part.eq_ignore_ascii_case(column));
     let by = key.iter().map(|part| quoted(part)).collect::<Vec<_>>().join(", ");
@@ -183,23 +187,23 @@ fn conflict_clause(on: Option<OnConflict>, key: &[String], columns: &[Box<str>])
         Some(OnConflict::Update) if !values.is_empty() => {
             format!(" ON CONFLICT ({by}) DO UPDATE SET {}", values.join(", "))
         }
-        // There is nothing but the key, and that is the same.
+        // If every column is part of the key, there is nothing to update.
         Some(OnConflict::Update | OnConflict::Skip) => format!(" ON CONFLICT ({by}) DO NOTHING"),
     }
 }
 
-/// Makes Tenure's own tables. Within a transaction.
+/// Creates Tenure's own tables if they are missing. Must be called inside a transaction.
 pub(super) fn ensure_own(db: &Connection) -> rusqlite::Result<()> {
     db.execute_batch(OWN)
 }
 
-/// True if Tenure's own tables are there.
+/// Returns whether Tenure's own tables exist.
 pub(super) fn has_own(db: &Connection) -> rusqlite::Result<bool> {
     let sql = "SELECT EXISTS (SELECT 1 FROM sqlite_schema WHERE name = 'tenure_flow_fence')";
     db.query_row(sql, [], |row| row.get(0))
 }
 
-/// A name as SQL takes it, whatever it is.
+/// Quotes any name as an SQL identifier.
 fn quoted(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
@@ -213,7 +217,8 @@ mod tests {
         Table { on_conflict, ..Table::of(&serde_json::from_str(sink).unwrap(), "t".into()) }
     }
 
-    /// What is in a table after two rows with one key came in one batch, beside one that was there.
+    /// Inserts one row that conflicts with an existing row and two rows that share a key, and returns the table's
+    /// contents.
     fn after(on_conflict: Option<OnConflict>, create: &str) -> rusqlite::Result<String> {
         let db = Connection::open_in_memory()?;
         db.execute_batch(create)?;
@@ -252,7 +257,7 @@ mod tests {
     fn a_table_without_a_key_or_with_two_is_told() {
         for create in ["CREATE TABLE t (k, v)", "CREATE TABLE t (k UNIQUE, v UNIQUE)"] {
             let told = after(Some(OnConflict::Update), create).unwrap_err().to_string();
-            assert!(told.contains("t has no primary key of the flow's columns"), "{told}");
+            assert!(told.contains("t has no primary key among the flow's columns"), "{told}");
         }
     }
 
@@ -265,7 +270,7 @@ mod tests {
         };
         assert_eq!(keeps("CREATE TABLE T (v string, K varchar(9))"), [Keeps::Text, Keeps::NumbersByAccident]);
         assert_eq!(keeps("CREATE TABLE t (k ANY, v INT) STRICT"), [Keeps::Anything, Keeps::Numbers]);
-        // As release 0.1 made it for `type: string`, also after somebody added a column.
+        // This is the table that release 0.1 created for `type: string`, after a user has added a column.
         let of_old = r#"CREATE TABLE "t" ("k" bigint, "V" string); ALTER TABLE t ADD COLUMN more"#;
         assert_eq!(keeps(of_old), [Keeps::Numbers, Keeps::NumbersAsEver]);
     }

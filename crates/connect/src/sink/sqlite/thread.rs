@@ -1,4 +1,4 @@
-//! The thread that owns the database file: claims, batches, looks, one after another.
+//! The thread that owns the database file. It runs claims, batches and fence queries one at a time.
 
 use std::{
     path::PathBuf,
@@ -36,7 +36,7 @@ use crate::{
     world::World,
 };
 
-/// What the thread is asked to do.
+/// A request to the writer thread.
 pub(super) enum Job {
     Order(Order<Rows>),
     Claim(Claim),
@@ -44,27 +44,29 @@ pub(super) enum Job {
 
 pub(super) struct Claim {
     pub(super) grant: Grant,
-    /// None: the fence alone, for nothing will be written.
+    /// The flow's table, or `None` if only the fence is raised and nothing will be written.
     pub(super) table: Option<Arc<Table>>,
     pub(super) tell: oneshot::Sender<Result<Claimed, ClaimError>>,
 }
 
-/// The database, its write-ahead log, the index of that, and what a directory or a spilled batch takes for a moment.
+/// Number of file descriptors that a database needs: the file, its write-ahead log, the log's index, and temporary ones
+/// for a directory or a batch that spills to disk.
 const FILES: u64 = 5;
-/// After this long a busy file is worth a line in the log.
+/// How long the file must be locked before a warning is logged.
 const BUSY_TOLD: Duration = Duration::from_secs(5);
-/// How often somebody looks whether the file is still there while nothing is written.
+/// How often the idle thread checks whether the file has moved.
 const WATCH_EVERY: Duration = Duration::from_millis(200);
-/// How long nobody opens what is at the path after the file has moved: until every process has left the old one,
-/// and a process that removes it has removed its log, too. Two logs of one file would overwrite each other.
+/// How long to wait before opening the path again after the file has moved. This gives every process time to close the
+/// old file, and a process that deletes it time to delete its log too. Two logs for one file would overwrite each
+/// other.
 const AWAY_FOR: Duration = Duration::from_millis(500);
-/// Readers of a rollback journal are waited for at the commit, and no new ones get in meanwhile. After so long
-/// they are let in, and the transaction starts anew.
+/// Maximum time that a commit waits for readers in rollback journal mode. New readers are blocked during that wait, so
+/// after this time the transaction is rolled back to let them in, and then retried.
 const READERS_MAX: Duration = Duration::from_secs(1);
-/// For how long they are let in.
+/// How long blocked readers are given before the transaction is retried.
 const GIVE_WAY: Duration = Duration::from_millis(100);
 
-/// Starts the thread; it ends when the senders of its jobs are gone.
+/// Starts the writer thread. It exits when all senders of `jobs` have been dropped.
 pub(super) fn start(
     path: PathBuf,
     world: Arc<dyn World>,
@@ -76,14 +78,14 @@ pub(super) fn start(
     let writer = FileWriter { path, world, answers, closing, file: None, tables };
     let spawned = thread::Builder::new().name("tenure-sqlite".to_owned()).spawn(move || writer.run(&jobs));
     if let Err(error) = spawned {
-        warn!(%error, "no thread for an SQLite sink; its flows will fail and be started again");
+        warn!(%error, "cannot start the writer thread of an SQLite sink; its flows will fail and be restarted");
     }
 }
 
-/// Why a transaction did not happen.
+/// The error for a transaction that did not complete.
 enum Trouble {
     Sqlite(rusqlite::Error),
-    /// The permit ended, or the hub was closed, while the file was busy.
+    /// The permit expired, or the hub was closed, while the file was busy.
     GaveUp,
 }
 
@@ -93,7 +95,7 @@ impl From<rusqlite::Error> for Trouble {
     }
 }
 
-/// What becomes of a transaction whose work is done.
+/// The result of a transaction's work, and whether to commit it or roll it back.
 enum Done<T> {
     Keep(T),
     Undo(T),
@@ -121,7 +123,7 @@ impl FileWriter {
             };
             let mut claims = Vec::new();
             let mut orders = Vec::new();
-            // Claims that came together share a transaction; a starting node brings hundreds.
+            // Claims that arrive together share a transaction, because a starting node sends hundreds.
             for job in std::iter::once(job).chain(jobs.try_iter()) {
                 match job {
                     Job::Claim(claim) => claims.push(claim),
@@ -137,7 +139,7 @@ impl FileWriter {
                         let answer = self.work(work);
                         drop(self.answers.send((batch, answer)));
                     }
-                    // Nothing to cut: the thread looks at the permit's end by itself.
+                    // There is nothing to cancel, because the thread checks the permit's deadline itself.
                     Order::Cut(_) => {}
                 }
             }
@@ -147,7 +149,8 @@ impl FileWriter {
     fn claim(&mut self, mut claims: Vec<Claim>) {
         let room = if self.file.is_none() { descriptors::room_for(FILES).map(Some) } else { Ok(None) };
         if let Err(reason) = &room {
-            // To stop a flow its fence has to be raised, for which there is always room.
+            // Fence-only claims are exempt from the file descriptor limit, because stopping a flow requires raising its
+            // fence.
             for claim in claims.extract_if(.., |claim| claim.table.is_some()) {
                 drop(claim.tell.send(Err(ClaimError::Failed(reason.clone()))));
             }
@@ -160,7 +163,7 @@ impl FileWriter {
             Ok(_) => None,
             Err(Trouble::GaveUp) => Some(self.closed()),
             Err(Trouble::Sqlite(error)) => {
-                // Perhaps somebody removed Tenure's tables; a new connection makes them again.
+                // Tenure's tables may have been dropped. A new connection creates them again.
                 self.file = None;
                 Some(self.tables.reason(error))
             }
@@ -194,8 +197,9 @@ impl FileWriter {
 
     // ---- transactions ----
 
-    /// Does the work in one transaction of the file that people see at the path. If it was replaced meanwhile, or
-    /// its readers had to be let in, all of it is done anew, and the fence rows that are there decide.
+    /// Runs `work` in one transaction on the file that is currently at the path. If the file is replaced in the
+    /// meantime, or the commit has to yield to readers, the work is repeated from scratch against the fence rows that
+    /// are then in the file.
     fn transaction<T>(
         &mut self,
         until: &Deadlines,
@@ -226,7 +230,7 @@ impl FileWriter {
         }
     }
 
-    /// Gets the file's write lock, however long others hold it.
+    /// Acquires the file's write lock, waiting for as long as another connection holds it.
     fn begin(&mut self, until: &Deadlines) -> Result<(), Trouble> {
         let since = self.world.now();
         let mut told = false;
@@ -239,12 +243,15 @@ impl FileWriter {
             }
             if !told && self.world.now().since(since) >= BUSY_TOLD {
                 told = true;
-                warn!(path = %self.path.display(), "another process has held the SQLite file's write lock for 5 s; waiting on (a process frozen within a transaction must be ended on its own machine)");
+                warn!(path = %self.path.display(), "another process has held the SQLite file's write lock for 5 s; \
+                                                    still waiting (if that process is frozen inside a transaction, \
+                                                    kill it on its own machine)");
             }
         }
     }
 
-    /// False if the work is not in the file that people see.
+    /// Commits the transaction. Returns false if the work is not in the file that is currently at the path, and so must
+    /// be repeated.
     fn commit(&mut self, until: &Deadlines) -> Result<bool, Trouble> {
         let since = self.world.now();
         loop {
@@ -257,7 +264,7 @@ impl FileWriter {
                 return Ok(false);
             }
             match file.db.execute_batch("COMMIT") {
-                // It may have been replaced in that very moment.
+                // The file may have been replaced during the commit.
                 Ok(()) => return Ok(!file.has_moved()),
                 Err(error) if is_busy(&error) => {}
                 Err(error) => return Err(error.into()),
@@ -275,12 +282,13 @@ impl FileWriter {
         self.tables.forget();
         let rolled = |file: &File| file.db.is_autocommit() || file.db.execute_batch("ROLLBACK").is_ok();
         if !self.file.as_ref().is_none_or(rolled) {
-            // Closing the connection rolls back for certain.
+            // Closing the connection is guaranteed to roll back.
             self.file = None;
         }
     }
 
-    /// An error if a busy file is not to be waited for any more.
+    /// Returns an error if the thread must stop waiting for a busy file, because a permit has expired or the hub is
+    /// closing.
     fn go_on(&self, until: &Deadlines) -> Result<(), Trouble> {
         if self.is_over(until) || self.closing.load(Ordering::Acquire) { Err(Trouble::GaveUp) } else { Ok(()) }
     }
@@ -304,13 +312,14 @@ impl FileWriter {
 
     fn leave_if_moved(&mut self) {
         if let Some(file) = self.file.take_if(|file| file.has_moved()) {
-            warn!(path = %self.path.display(), "the SQLite file or its write-ahead log was moved, replaced or deleted; its flows go on with what is there now");
+            warn!(path = %self.path.display(), "the SQLite file or its write-ahead log was moved, replaced or \
+                                                deleted; its flows continue with the file that is now at the path");
             file.leave();
             thread::sleep(AWAY_FOR);
         }
     }
 
-    // ---- what an error means ----
+    // ---- error handling ----
 
     fn answer_to(&mut self, trouble: Trouble) -> Answer {
         let error = match trouble {
@@ -318,7 +327,7 @@ impl FileWriter {
             Trouble::Sqlite(error) => error,
         };
         let reason = self.tables.reason(&error);
-        // Whatever it was, a fresh connection and a fresh look at the tables are cheap.
+        // Reopen after any error, because a new connection and reading the tables again are cheap.
         self.file = None;
         match Fault::of(&error) {
             Fault::Doubt => Answer::Ambiguous(reason),
@@ -328,6 +337,6 @@ impl FileWriter {
     }
 
     fn closed(&self) -> Reason {
-        Reason::new(Code::SinkUnreachable, format!("{}: not written in time", self.path.display()))
+        Reason::new(Code::SinkUnreachable, format!("{}: the write did not complete in time", self.path.display()))
     }
 }
