@@ -1,15 +1,15 @@
-//! Opening a sink reads files (secrets, certificates, links), which may be on a disk that does not
-//! answer. It happens on threads of its own, so that its caller blocks nobody else.
+//! Runs the blocking part of opening a sink on separate threads. Opening a sink reads files (secrets, certificates,
+//! symbolic links), and a hung disk must not block the caller's runtime.
 
 use std::sync::Arc;
 
 use tokio::{runtime::Handle, sync::Semaphore};
 
-/// How many threads may wait for files at the same time. A node that starts with thousands of
-/// flows shall not start thousands of threads.
+/// Maximum number of threads that may be blocked on files at the same time. Without a limit, a node that starts with
+/// thousands of flows would start thousands of threads.
 const AT_ONCE: usize = 16;
 
-/// A handle to the threads. Clones share the bound.
+/// A handle for running blocking work on a limited number of threads. Clones share the limit.
 #[derive(Clone)]
 pub(crate) struct Opening(Arc<Semaphore>);
 
@@ -20,11 +20,10 @@ impl Default for Opening {
 }
 
 impl Opening {
-    /// Does work that may block, elsewhere. A panic of the work comes out here. Must be awaited
-    /// within a tokio runtime. Dropping the future lets work that has begun go on; it must be
-    /// harmless.
+    /// Runs `work` on a blocking thread and propagates its panic, if any. Must be awaited inside a Tokio runtime.
+    /// Dropping the future does not cancel work that has started, so the work must be safe to leave running.
     pub(crate) async fn elsewhere<T: Send + 'static>(self, work: impl FnOnce() -> T + Send + 'static) -> T {
-        // Never closed; if it were, the bound is all that would be lost.
+        // The semaphore is never closed. If it were, the work would still run, only without the limit.
         let turn = self.0.acquire_owned().await.ok();
         let work = move || {
             let _turn = turn;
@@ -34,7 +33,7 @@ impl Opening {
             Ok(done) => done,
             Err(error) => match error.try_into_panic() {
                 Ok(panic) => std::panic::resume_unwind(panic),
-                // Only a runtime that is being shut down cancels; then nobody is told anything.
+                // The task is cancelled only when the runtime shuts down, and then no caller needs a result.
                 Err(_) => std::future::pending().await,
             },
         }

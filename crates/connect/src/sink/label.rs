@@ -1,16 +1,16 @@
-//! How a sink is called where nothing of it is known yet but what the flow's document says.
+//! Names a sink in messages before it has been opened, using only the flow document.
 
 use std::fmt;
 
 use tenure_core::flow::{Reason, spec::Sink};
 
-/// Names a sink for people, from the document alone: its file or its table, and where the address
-/// comes from. Never a secret's value. Once a sink is open, its reasons name the address itself.
+/// Describes a sink for users from the flow document alone: its file or table, and where its address comes from. It
+/// never shows the value of a secret. Once a sink is open, its reasons show the actual address.
 #[derive(Clone, Copy, Debug)]
 pub struct SinkLabel<'s>(pub &'s Sink);
 
 impl SinkLabel<'_> {
-    /// The reason, told of this place.
+    /// Returns `reason` with this label prepended to its detail.
     pub(super) fn blamed(self, reason: &Reason) -> Reason {
         Reason::new(reason.code, format!("{self}: {}", reason.detail))
     }

@@ -1,4 +1,4 @@
-//! Where records become durable, under the fence.
+//! Sinks, which store records durably and check the fence as they do so.
 
 mod rejected;
 mod rejected_file;
@@ -33,8 +33,9 @@ use tenure_core::{
 pub use self::rejected::ASIDE_KEPT;
 use crate::record::{Batch, Position};
 
-/// What a flow's position speaks of: the rows of this table, by this place in the records. It is kept
-/// beside the position, which means nothing for other rows, and outlives the flow as the position does.
+/// Returns the scope of a flow's position: the table, and the place in the records that the position is read from. The
+/// scope is stored next to the position, which is meaningless in any other scope, and like the position it outlives the
+/// flow.
 pub fn about(spec: &Spec) -> Box<str> {
     let table = spec.sink.table().map_or("", |table| table.name);
     let pointer = spec.codec.position().map_or("", |position| position.pointer());
@@ -46,119 +47,122 @@ pub fn about(spec: &Spec) -> Box<str> {
     format!("{table} {each}{session}{pointer}").trim_end().into()
 }
 
-/// The database that a connection string leads to, by its scheme. One that cannot be read counts as PostgreSQL's, and
-/// says what is wrong when it is opened.
+/// Determines the type of database from the scheme of a connection string. A string that cannot be read is treated as
+/// PostgreSQL, and the error is reported when the database is opened.
 pub fn database_at(url: Secret) -> Database {
     let is_mongodb = crate::secret::resolve(&url).is_ok_and(|url| url.starts_with("mongodb"));
     if is_mongodb { Database::MongoDb(url) } else { Database::Postgres(url) }
 }
 
-/// What a program says of MongoDB that was built without its driver.
+/// Returns the error for using MongoDB in a binary that was built without the driver.
 pub fn without_mongodb() -> Reason {
     let detail = "this program was built without MongoDB; install a package, or build it with `--features mongodb`";
     Reason::new(Code::SinkRefuses, detail)
 }
 
-/// Dice for a hub's nonces. Without the system's dice nothing here would start.
+/// Returns a randomly seeded RNG for a hub's nonces. Panics if the operating system provides no randomness, without
+/// which the node could not have started.
 fn nonces() -> Dice {
-    Dice::from_seed(getrandom::u64().expect("the operating system gives random bits"))
+    Dice::from_seed(getrandom::u64().expect("the operating system provides random numbers"))
 }
 
-/// What a successful claim tells: from where to go on. This, and nothing else, is where a
-/// resume position comes from.
+/// The result of a successful claim: the point from which the flow resumes. This is the only source of a resume
+/// position.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Claimed {
-    /// The sequence number of the last durable batch; the next one is one more.
+    /// The sequence number of the last durable batch. The next batch has `seq + 1`.
     pub seq: u64,
-    /// The position stored with it.
+    /// The position that was stored with the last durable batch.
     pub position: Option<Position>,
 }
 
-/// Why a claim did not succeed.
+/// The error for a failed claim.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ClaimError {
     /// The sink holds a greater token (or the same one under another holder). Nothing was changed.
     Higher(Token),
-    /// The sink cannot be reached or refuses; it may work later. The claim may have happened.
+    /// The sink is unreachable or returned an error, and a retry may succeed. The claim may have taken effect.
     Failed(Reason),
 }
 
-/// How a write ended.
+/// The result of a write.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Written {
-    /// The batch is durable, and the fence row says so.
+    /// The batch is durable and is recorded in the fence row.
     Settled {
-        /// Rows in the user's table.
+        /// The number of rows stored in the user's table.
         rows: u64,
-        /// Records kept aside: the batch's own, and rows that the table refused.
+        /// The number of rejected records: those that the batch already contained, plus the rows that the table
+        /// rejected.
         rejected: u64,
     },
-    /// The fence has moved on; nothing of the batch is in the sink, and nothing ever will be.
+    /// The fence no longer matches this write. No part of the batch is in the sink, or ever will be.
     Fenced {
         /// The token that the sink holds.
         by: Token,
     },
-    /// The sink refuses for a reason that is not the batch's own (a missing table, lost rights),
-    /// or gave no answer within the permit. The batch may be in the sink; the next claim tells.
+    /// The sink returned an error that is not caused by the batch (a missing table, revoked privileges), or did not
+    /// respond before the permit expired. The batch may be in the sink; the next claim shows whether it is.
     Failed(Reason),
 }
 
 /// One flow's handle to its sink. All methods may be called again after an error.
 pub trait FlowSink: Send + Sync {
-    /// Raises the fence to the grant's token. Idempotent for the same token and holder. The position is
-    /// forgotten if the grant's `origin` is greater than the stored one, or if it is a position in another
-    /// table or was found elsewhere in the records.
+    /// Raises the fence to the grant's token and returns the point to resume from. Idempotent for the same token and
+    /// holder. The stored position is discarded if the grant's `origin` is greater than the stored one, or if the
+    /// position belongs to another table or was read from another place in the records.
     fn claim(&self, grant: &Grant) -> BoxFuture<'static, Result<Claimed, ClaimError>>;
 
-    /// Raises the fence to the grant's token, for a node that runs nothing afterwards: the user's table
-    /// is neither read nor made, so nothing about it can stand in the way. As idempotent as a claim.
+    /// Raises the fence to the grant's token, for a node that will not run the flow. The user's table is neither read
+    /// nor created, so a problem with the table cannot make this fail. Idempotent, like a claim.
     ///
     /// # Errors
-    /// Those of a claim, but for the table's.
+    /// The same as for a claim, except for errors about the user's table.
     fn fence(&self, grant: &Grant) -> BoxFuture<'static, Result<(), ClaimError>>;
 
-    /// Makes a batch durable as number `seq` (the last claimed or settled one plus 1) in one
-    /// transaction with the fence and the position. Resolves an ambiguous commit by itself, by
-    /// repeating the same fenced write. A flow has at most one write under way. Dropping the future
-    /// does not call the write back: raise the fence (claim) to be sure that it does not land later.
+    /// Makes a batch durable as number `seq` (the last claimed or committed number plus 1), in one transaction with the
+    /// fence and the position. An ambiguous commit is resolved automatically by repeating the same fenced write. A flow
+    /// has at most one write in flight. Dropping the future does not cancel the write: raise the fence with a claim to
+    /// make sure that it is not committed later.
     fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> BoxFuture<'static, Written>;
 
-    /// Checks without writing that this node could write the flow's rows. None if reading the fence is all that the
-    /// sink offers. See [`tenure_core::fitness`].
+    /// Checks, without writing, that this node could write the flow's rows. Returns `None` if the sink has no check
+    /// other than reading the fence. See [`tenure_core::fitness`].
     fn check(&self) -> Option<BoxFuture<'static, Result<(), Reason>>> {
         None
     }
 
-    /// Does ahead what can be done for a batch that waits for the one under way, so that the sink itself need
-    /// not wait for it then. More records may join the batch afterwards.
+    /// Prepares a batch that is queued behind the write in flight, so that the sink does not have to wait for this work
+    /// later. More records may be added to the batch afterwards.
     fn prepare(&self, _batch: &mut Batch) {}
 
-    /// The flow is told to stop, so no write waits for another try. True if the records that wait need not be written:
-    /// the next holder reads them again.
+    /// Notifies the sink that the flow is stopping, so writes are no longer retried. Returns true if the queued records
+    /// need not be written, because the next holder will read them again.
     fn stops(&self) -> bool {
         false
     }
 
-    /// What is left to do after the last write of an attempt.
+    /// Returns the work that remains after the last write of an attempt, if any.
     fn finish(&self) -> Option<BoxFuture<'static, ()>> {
         None
     }
 
-    /// What is known to keep the flow's rows out of the sink right now. Must not block.
+    /// Returns the problem, if one is known, that currently prevents the flow's rows from being written. Must not
+    /// block.
     fn blocked(&self) -> Option<Reason> {
         None
     }
 
-    /// What a person should know about the sink while the flow runs: why it is slow, or what it cannot
-    /// promise. Must not block.
+    /// Returns a warning about the sink to show while the flow runs, such as why it is slow or which guarantee it
+    /// cannot give. Must not block.
     fn remark(&self) -> Option<Reason> {
         None
     }
 }
 
-/// A sink as several flows share it: one per distinct address.
+/// The part of a sink that flows share. There is one hub per distinct address.
 pub trait Hub: Send + Sync {
-    /// The fence rows of those flows, one statement; flows without a row are absent.
+    /// Reads the fencing tokens of these flows in one statement. Flows that have no fence row are omitted.
     fn look(&self, flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, Token>, Reason>>;
 }
 

@@ -1,5 +1,5 @@
-//! How many rows of a flow were refused since the last one that was stored. It outlives the flow's
-//! attempts: a flow that was stopped for this, and starts again, would otherwise pass over as many again.
+//! Counts each flow's consecutive rejected rows since its last stored row. The count outlives the flow's attempts,
+//! because otherwise a flow that failed for too many rejected rows would skip as many again each time it restarts.
 
 use std::{
     collections::HashMap,
@@ -10,22 +10,24 @@ use tenure_core::id::FlowId;
 
 use super::Written;
 
-/// One per node. Only flows that are being refused are in it.
+/// The number of consecutive rejected rows per flow. There is one per node, and it holds only flows whose rows are
+/// currently being rejected.
 #[derive(Clone, Default)]
 pub(crate) struct Refusals(Arc<Mutex<HashMap<FlowId, u32>>>);
 
 impl Refusals {
     fn counts(&self) -> MutexGuard<'_, HashMap<FlowId, u32>> {
-        // A panic while the lock was held cannot have left a map of numbers half done.
+        // A panic while the lock was held cannot have left this map of counters inconsistent.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How many in a row by now.
+    /// Returns the flow's current number of consecutive rejected rows.
     pub(crate) fn of(&self, flow: &FlowId) -> u32 {
         self.counts().get(flow).copied().unwrap_or(0)
     }
 
-    /// Takes note of a batch; so many of its records were bad before the table saw them.
+    /// Records the result of a batch. `unreadable` is the number of its records that were rejected before they reached
+    /// the table, which do not count.
     pub(crate) fn note(&self, flow: &FlowId, written: &Written, unreadable: u64) {
         let Written::Settled { rows, rejected } = written else { return };
         let refused = rejected.saturating_sub(unreadable);
@@ -52,7 +54,7 @@ mod tests {
         refusals.note(&flow, &settled(0, 4), 2);
         assert_eq!(refusals.of(&flow), 5);
         refusals.note(&flow, &settled(0, 1), 1);
-        assert_eq!(refusals.of(&flow), 5, "records that could not be read are not the table's");
+        assert_eq!(refusals.of(&flow), 5, "records that could not be parsed do not count against the table");
         refusals.note(&flow, &settled(1, 9), 0);
         assert_eq!(refusals.of(&flow), 0);
     }

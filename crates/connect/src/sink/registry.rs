@@ -1,5 +1,5 @@
-//! All sinks of one node: flows with the same address share a hub. A hub lives as long as some
-//! flow holds a handle to it.
+//! The registry of a node's sinks. Flows with the same address share a hub, which lives as long as any flow holds a
+//! handle to it.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -40,7 +40,8 @@ use crate::{
     world::World,
 };
 
-/// A look waits no longer for the files that say where a sink is; an orphan asks every second.
+/// Maximum time that a fence query waits to read the files that hold a sink's address. A flow whose node has an
+/// unconfirmed lease queries its fence every second.
 const RESOLVE_MAX: Duration = Duration::from_millis(2500);
 
 /// The sinks of one node.
@@ -56,13 +57,13 @@ struct Registry {
     checkpoints: OnceLock<Arc<dyn Checkpoints>>,
     rejected_dir: OnceLock<PathBuf>,
     access: OnceLock<FlowAccess>,
-    /// Held while a hub starts, which may read files, so that no two start for one address.
+    /// Held while a hub starts, which may read files, so that two hubs never start for the same address.
     starting: Mutex<()>,
-    /// Held for moments only: async threads take it too.
+    /// The open hubs. Hold this lock only briefly, because async tasks take it too.
     open: Mutex<Open>,
 }
 
-/// Hubs that somebody holds, by address.
+/// The hubs that are in use, by address.
 #[derive(Default)]
 struct Open {
     sqlite: HashMap<PathBuf, Weak<SqliteHub>>,
@@ -70,15 +71,19 @@ struct Open {
     #[cfg(feature = "mongodb")]
     mongodb: HashMap<String, Weak<MongoDbHub>>,
     stdout: Weak<StdoutHub>,
-    /// As the specs spell them, and where that led when last somebody opened one.
+    /// The hubs by address as written in flow documents, before secrets and links are resolved. Each entry is the hub
+    /// that the address last resolved to.
     spelled: HashMap<Database, Weak<dyn Hub>>,
 }
 
 impl Sinks {
-    /// No sink is touched before a flow claims. `application_name` tells PostgreSQL's operators
-    /// (and claims that find a frozen process in their way) whose connections these are; it must
-    /// start with `tenure/` and differ in every process, such as `tenure/node-1/5f3a9c01`. Must be
-    /// called within a tokio runtime, which the hubs' tasks then run on.
+    /// Creates the registry. No sink is accessed before a flow claims its fence.
+    ///
+    /// `application_name` identifies this process's connections to PostgreSQL's operators, and to claims that are
+    /// blocked by a frozen process. It must start with `tenure/` and be different in every process, such as
+    /// `tenure/node-1/5f3a9c01`.
+    ///
+    /// Must be called inside a Tokio runtime, on which the hubs' tasks will run.
     pub fn new(application_name: &str, world: Arc<dyn World>) -> Sinks {
         Sinks(Arc::new(Registry {
             application_name: application_name.into(),
@@ -95,32 +100,32 @@ impl Sinks {
         }))
     }
 
-    /// The same, with a place for the positions of sinks that keep none.
+    /// Sets the storage for the positions of sinks that cannot store their own.
     #[must_use]
     pub fn with_checkpoints(self, checkpoints: Arc<dyn Checkpoints>) -> Sinks {
         self.0.checkpoints.get_or_init(|| checkpoints);
         self
     }
 
-    /// The same, with a directory for the rejected records of sinks that have no table for them.
+    /// Sets the directory for the rejected records of sinks that have no table for them.
     #[must_use]
     pub fn with_rejected_dir(self, dir: PathBuf) -> Sinks {
         self.0.rejected_dir.get_or_init(|| dir);
         self
     }
 
-    /// The same, for flows that may use only these variables and files.
+    /// Restricts the environment variables and files that flows may use.
     #[must_use]
     pub fn restricted(self, access: FlowAccess) -> Sinks {
         self.0.access.get_or_init(|| access);
         self
     }
 
-    /// The flow's handle to its sink, as [`SinkOpener::open`] gives it, on the caller's own thread: not to
-    /// be called where others wait.
+    /// Returns the flow's handle to its sink, like [`SinkOpener::open`] but on the calling thread. May block, so do not
+    /// call it on an async worker thread.
     ///
     /// # Errors
-    /// A secret that is not set, or an address that cannot be read.
+    /// Fails if a secret is not set or the address is invalid.
     pub fn handle(&self, spec: &Spec) -> Result<Arc<dyn FlowSink>, Reason> {
         self.0.handle(spec)
     }
@@ -128,7 +133,7 @@ impl Sinks {
 
 impl Registry {
     fn opened(&self) -> MutexGuard<'_, Open> {
-        // A panic while the lock was held cannot have left a map of weak pointers half done.
+        // A panic while the lock was held cannot have left these maps of weak pointers inconsistent.
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -157,7 +162,8 @@ impl Registry {
         Ok(hub)
     }
 
-    /// The hub of that address, started if nobody holds it. Addresses without a hub are forgotten.
+    /// Returns the hub for `address`, starting one if none is in use. Starting a hub also removes the entries of
+    /// dropped hubs.
     fn shared<A: Clone + Eq + Hash, H>(
         &self,
         of: impl Fn(&mut Open) -> &mut HashMap<A, Weak<H>>,
@@ -197,7 +203,7 @@ impl Registry {
         })
     }
 
-    /// Reads files: not to be called where others wait.
+    /// Opens the flow's sink. This reads files and may block, so do not call it on an async worker thread.
     fn handle(&self, spec: &Spec) -> Result<Arc<dyn FlowSink>, Reason> {
         self.check_access(&spec.sink)?;
         let sink = self.bare_handle(spec)?;
@@ -222,8 +228,9 @@ impl Registry {
             Sink::MongoDb(_) => return Err(super::without_mongodb()),
             Sink::Http(sink) => {
                 let checkpoints = self.checkpoints.get().cloned();
-                let checkpoints = checkpoints
-                    .ok_or_else(|| Reason::new(Code::SinkRefuses, "only a node keeps the position of an http sink"))?;
+                let checkpoints = checkpoints.ok_or_else(|| {
+                    Reason::new(Code::SinkRefuses, "an http sink can run only on a node, which stores its position")
+                })?;
                 let receiver = HttpReceiver::new(sink, &spec.codec, self.trust.clone(), Arc::clone(&self.world))?;
                 Arc::new(PushSink::new(spec, Box::new(receiver), checkpoints, Arc::clone(&self.world)))
             }
@@ -248,13 +255,14 @@ impl Registry {
             Sink::MongoDb(it) => self.mongodb(&it.url).map_err(|reason| SinkLabel(sink).blamed(&reason))?,
             #[cfg(not(feature = "mongodb"))]
             Sink::MongoDb(_) => return Err(super::without_mongodb()),
-            // Neither has fences to look at.
+            // Neither sink has fences, and the stdout hub reports none.
             Sink::Stdout(_) | Sink::Http(_) => self.stdout(),
             Sink::Postgres(postgres) => self.postgres(postgres).map_err(|reason| SinkLabel(sink).blamed(&reason))?,
         })
     }
 
-    /// The hub of those flows, by its spelling if somebody holds it.
+    /// Finds the hub for these flows. If it is already open, it is found by its address as written, without reading any
+    /// file.
     async fn find(
         self: &Arc<Self>,
         database: Option<Database>,
@@ -270,7 +278,7 @@ impl Registry {
             hub = self.opening.clone().elsewhere(move || registry.hub(&spec.sink)) => hub,
             () = self.world.sleep(RESOLVE_MAX) => Err(Reason::new(
                 Code::SinkUnreachable,
-                "the files that say where the sink is could not be read in time; is their disk well?",
+                "timed out reading the files that hold the sink's address; check the disk that they are on",
             )),
         };
         (flows, hub)
@@ -283,8 +291,8 @@ impl SinkOpener for Sinks {
         Box::pin(self.0.opening.clone().elsewhere(move || registry.handle(&spec)))
     }
 
-    /// A sink that does not answer leaves its own flows without a word and no others. Where a hub
-    /// is open, no file is read to find it again.
+    /// Reads the fencing tokens of these flows. A sink that does not respond produces errors only for its own flows. No
+    /// file is read for a hub that is already open.
     fn look(&self, flows: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, Looked> {
         let registry = Arc::clone(&self.0);
         Box::pin(async move {
@@ -347,7 +355,7 @@ mod tests {
         assert!(std::process::Command::new("mkfifo").arg(&disk).status().unwrap().success());
         let sinks = Sinks::new("tenure/test/1", Arc::new(Patient));
         let opening = tokio::spawn(sinks.open(spec_with_secret(&disk)));
-        // The one thread of this runtime goes on while the disk does not answer.
+        // The runtime's only thread keeps running while the read of the secret is blocked.
         tokio::task::yield_now().await;
         assert!(!opening.is_finished());
         std::fs::write(&disk, "postgres://nobody@127.0.0.1:1/none").unwrap();
@@ -366,7 +374,7 @@ mod tests {
     #[tokio::test]
     async fn a_look_at_an_open_hub_reads_no_secret_again() {
         let secret = tempfile::NamedTempFile::new().unwrap();
-        // Nobody listens at port 1.
+        // Nothing listens on port 1.
         std::fs::write(secret.path(), "postgres://nobody@127.0.0.1:1/none").unwrap();
         let spec = spec_with_secret(secret.path());
         let sinks = Sinks::new("tenure/test/1", Arc::new(Patient));

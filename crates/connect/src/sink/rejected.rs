@@ -1,4 +1,4 @@
-//! Records kept aside: in which form, and how many.
+//! The format and the retention of rejected records.
 
 use std::{
     borrow::Cow,
@@ -10,20 +10,20 @@ use std::{
 use super::committer::RefusedRow;
 use crate::record::{Cell, Rejected, Row};
 
-/// Per flow, only so many of the newest stay in `tenure_rejected`: what a night of a feed brings that sends a
-/// bad record each half second.
+/// Number of rejected records that `tenure_rejected` keeps per flow; older ones are deleted. This covers a night of a
+/// feed that sends a bad record every half second.
 pub const ASIDE_KEPT: usize = 100_000;
 
-/// After so many records that were kept aside the oldest are looked for.
+/// Number of rejected records of a flow between two deletions of its oldest ones.
 const COUNTED_EVERY: u32 = 1_000;
 
-/// How many records of each flow were kept aside since its oldest were looked for.
+/// The number of records rejected per flow since its oldest ones were last deleted.
 #[derive(Default)]
 pub(super) struct AsideCounts(Mutex<HashMap<Box<str>, u32>>);
 
 impl AsideCounts {
-    /// True if it is time to look for the flow's oldest records: at the first one, because nobody knows what
-    /// was there before, and then once in a while.
+    /// Counts one rejected record, and returns whether it is time to delete the flow's oldest. That is the case for the
+    /// first record, because the number already stored is unknown, and then periodically.
     pub(super) fn one_more(&self, flow: &str) -> bool {
         let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match kept.get_mut(flow) {
@@ -36,13 +36,13 @@ impl AsideCounts {
     }
 }
 
-/// A row that the table refused, as a rejected record: the record itself where it is the only
-/// cell, else the cells as a JSON object.
+/// Converts a row that the table rejected into a rejected record. Its content is the record itself if that is the only
+/// cell, and otherwise a JSON object of the cells.
 pub(super) fn refused_row(columns: &[Box<str>], row: Row<'_>, refused: &RefusedRow) -> Rejected {
     Rejected::valid(refused.error.clone(), readable(columns, row.iter()).as_bytes())
 }
 
-/// The row as text: a JSON object of its cells, or the record itself where that is the one cell.
+/// Formats a row as text: the record itself if that is the only cell, and otherwise a JSON object of the cells.
 pub(super) fn readable<'a>(columns: &[Box<str>], row: impl ExactSizeIterator<Item = Cell<'a>>) -> String {
     let whole_record = columns.is_empty() || matches!(columns, [only] if only.as_ref() == "record");
     let alone = row.len() == 1;
@@ -55,14 +55,14 @@ pub(super) fn readable<'a>(columns: &[Box<str>], row: impl ExactSizeIterator<Ite
     let mut out = String::from("{");
     for (i, (column, cell)) in columns.iter().zip(row).enumerate() {
         let comma = if i > 0 { "," } else { "" };
-        // Writing to a String cannot fail.
+        // Writing to a `String` cannot fail.
         let _infallible = write!(out, "{comma}{}:{}", quoted(column), json(cell));
     }
     out.push('}');
     out
 }
 
-/// A cell as JSON text.
+/// Formats a cell as JSON.
 pub(super) fn json(cell: Cell<'_>) -> Cow<'_, str> {
     match cell {
         Cell::Null => "null".into(),

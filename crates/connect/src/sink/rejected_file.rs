@@ -1,4 +1,4 @@
-//! Keeps the rejected records of a sink that has no table for them in a file on the node, one JSON object a line.
+//! Stores rejected records in a file on the node, one JSON object per line, for sinks that have no table for them.
 
 use std::{
     fs::{self, OpenOptions},
@@ -21,7 +21,7 @@ use tenure_core::{
 use super::{ClaimError, Claimed, FlowSink, Written};
 use crate::record::{Batch, Rejected};
 
-/// A file of this size becomes `FLOW.ndjson.1`, and replaces the previous file of that name.
+/// Size at which the file is rotated. It is renamed to `FLOW.ndjson.1`, replacing the previous file of that name.
 const MAX_FILE_BYTES: u64 = 16 * 1024 * 1024;
 
 /// A sink whose rejected records are written to a file before the rest of their batch is delivered.
@@ -55,7 +55,7 @@ impl FlowSink for WithRejectedFile {
             let (file, rejected) = (Arc::clone(&path), batch.rejected.clone());
             let appended = tokio::task::spawn_blocking(move || append(&file, &rejected)).await;
             if let Err(error) = appended.unwrap_or_else(|error| Err(error.into())) {
-                let detail = format!("cannot keep rejected records in {}: {error}", path.display());
+                let detail = format!("cannot write rejected records to {}: {error}", path.display());
                 return Written::Failed(Reason::new(Code::SinkRefuses, detail));
             }
             sink.write(Permit { grant: &grant, until: until.as_ref() }, seq, batch).await

@@ -1,8 +1,8 @@
-//! A connection that is silent once its holder has to be.
+//! An HTTP connection that stops sending as soon as the node's session is no longer valid.
 //!
-//! A socket that is merely closed goes on sending what its kernel holds, and so does that of a frozen process. This one
-//! is reset when it is dropped, ends when its data waits for long, and takes no byte after the session's validity. No task
-//! drives it but the one that sends.
+//! After a normal close, or while a process is frozen, the kernel keeps sending the data that it has buffered. To
+//! prevent that, this connection is reset when it is dropped, times out when its data stays unacknowledged, and accepts
+//! no bytes after the session's validity ends. It has no background task: only the task that sends a request drives it.
 
 use std::{
     future::pending,
@@ -43,7 +43,7 @@ use crate::{
 
 pub(super) struct Connection {
     sender: SendRequest<Full<Bytes>>,
-    /// Owns the socket.
+    /// The future that drives the connection. It owns the socket.
     driver: BoxFuture<'static, std::convert::Infallible>,
 }
 
@@ -77,7 +77,7 @@ impl Connection {
         Ok(Connection { sender, driver: Box::pin(driver.then(|_| pending())) })
     }
 
-    /// None if the other end has closed it meanwhile.
+    /// Returns the connection, or `None` if the peer has closed it in the meantime.
     pub(super) fn if_open(mut self) -> Option<Connection> {
         (&mut self.driver).now_or_never();
         self.sender.is_ready().then_some(self)
@@ -86,7 +86,8 @@ impl Connection {
     pub(super) async fn send(&mut self, request: Request<Bytes>) -> hyper::Result<Parts> {
         let exchange = async {
             let (head, mut body) = self.sender.send_request(request.map(Full::new)).await?.into_parts();
-            // A receiver that streams says 200 before it has read, so it has accepted at the end of its answer.
+            // A streaming receiver sends 200 before it has read the request, so the batch counts as accepted only at
+            // the end of the response body.
             while head.status.is_success() && body.frame().await.transpose()?.is_some() {}
             Ok(head)
         };
@@ -104,7 +105,7 @@ struct WhileValid {
 impl AsyncWrite for WhileValid {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         if self.world.now() >= self.until.get() {
-            return Poll::Ready(Err(io::Error::other("the session's validity has ended")));
+            return Poll::Ready(Err(io::Error::other("the node's session lease could not be confirmed in time")));
         }
         Pin::new(&mut self.stream).poll_write(cx, bytes)
     }

@@ -1,5 +1,6 @@
-//! The `http` sink: a batch is sent until its receiver accepts it. Receivers check no token, so these flows are strict,
-//! and their positions are kept elsewhere. This half is free of a runtime, and runs in the simulator.
+//! The `http` sink, which sends each batch until the receiver accepts it. Receivers do not check fencing tokens, so
+//! these flows are strict, and their positions are kept in checkpoints. This module needs no runtime, so it also runs
+//! in the simulator.
 
 mod connection;
 mod receiver;
@@ -35,35 +36,35 @@ use crate::{
     world::World,
 };
 
-/// A receiver that has not answered by then is sent the batch again.
+/// Maximum time to wait for the receiver's response before the batch is sent again.
 const ANSWER_WITHIN: Duration = Duration::from_secs(30);
-/// So many bytes are too much for no receiver.
+/// A request body of up to this many bytes is assumed never to be too large for a receiver.
 const SMALL: usize = 4096;
 
-/// Where positions are kept. `connect` knows no store.
+/// Storage for the flows' checkpoints. It is a trait because `connect` has no access to the store.
 pub trait Checkpoints: Send + Sync {
-    /// The flow's latest one.
+    /// Returns the flow's latest checkpoint.
     fn latest(&self, flow: FlowId) -> BoxFuture<'static, Result<Option<Checkpoint>, Reason>>;
 
-    /// Takes note of one, to be written soon.
+    /// Queues a checkpoint to be written soon.
     fn settled(&self, grant: &Grant, checkpoint: Checkpoint);
 
-    /// Ends when what was noted of the flow is written, or cannot be now.
+    /// Completes when the flow's queued checkpoint has been written, or cannot be written now.
     fn flush(&self, flow: FlowId) -> BoxFuture<'static, ()>;
 }
 
-/// Whom batches are sent to.
+/// The endpoint that batches are sent to.
 pub trait Receiver: Send + Sync {
-    /// One try. No byte leaves after `until`, or after the future is dropped.
+    /// Makes one attempt to deliver `body`. No bytes are sent after `until` or after the future is dropped.
     fn post<'a>(&'a self, key: &'a str, body: Bytes, until: &'a Validity) -> BoxFuture<'a, Result<(), NotAccepted>>;
 }
 
-/// Why a batch was not accepted: `sink_refuses` if it will hardly be the next time.
+/// The error for a batch that was not accepted. The reason code is `sink_refuses` if a retry is unlikely to succeed.
 #[derive(Debug)]
 pub struct NotAccepted {
-    /// For people.
+    /// The reason to show to the user.
     pub reason: Reason,
-    /// The pause that the receiver asks for.
+    /// The delay that the receiver requested before the next attempt.
     pub wait: Duration,
 }
 
@@ -73,19 +74,20 @@ impl From<Reason> for NotAccepted {
     }
 }
 
-/// One attempt's handle to its receiver.
+/// The `http` sink's handle for one attempt of a flow.
 pub struct PushSink(Arc<Push>);
 
 struct Push {
     flow: FlowId,
     about: Box<str>,
-    /// What is not accepted can be read again.
+    /// Whether records that were not accepted can be read from the upstream again.
     resumes: bool,
-    /// That, or its sender still has it.
+    /// Whether records that were not accepted will arrive again, because the flow resumes or their sender still has
+    /// them.
     comes_again: bool,
     is_finite: bool,
-    /// A finite feed had a record that cannot be sent. The checkpoint stays before it, so that no later attempt can
-    /// complete the flow without meeting it again.
+    /// Set when a finite feed had a record that cannot be sent. The checkpoint stays before that record, so that no
+    /// later attempt can complete the flow without reading it again.
     has_gap: AtomicBool,
     receiver: Box<dyn Receiver>,
     checkpoints: Arc<dyn Checkpoints>,
@@ -95,7 +97,7 @@ struct Push {
 }
 
 impl PushSink {
-    /// Nothing is sent before the first write.
+    /// Creates the handle. Nothing is sent before the first write.
     pub fn new(
         spec: &Spec,
         receiver: Box<dyn Receiver>,
@@ -121,7 +123,8 @@ impl PushSink {
 }
 
 impl FlowSink for PushSink {
-    /// It writes nothing: a former holder's late checkpoint is still a place that the receiver has reached.
+    /// Reads the checkpoint and writes nothing. No fence is needed, because a late checkpoint from a former holder is
+    /// still a position that the receiver has reached.
     fn claim(&self, grant: &Grant) -> BoxFuture<'static, Result<Claimed, ClaimError>> {
         let (push, grant) = (Arc::clone(&self.0), grant.clone());
         Box::pin(async move {
@@ -132,7 +135,7 @@ impl FlowSink for PushSink {
         })
     }
 
-    /// A pipeline that has ended has reset its connection, so nothing is left to keep out.
+    /// Does nothing. A pipeline resets its connection when it exits, so there are no late writes to fence off.
     fn fence(&self, _: &Grant) -> BoxFuture<'static, Result<(), ClaimError>> {
         Box::pin(std::future::ready(Ok(())))
     }
@@ -143,7 +146,8 @@ impl FlowSink for PushSink {
             let delivered = tokio::select! {
                 biased;
                 () = ended(&*push.world, Some(&grant.validity)) => {
-                    Err(Reason::new(Code::LeaseDoubtful, "the session's validity ended before the receiver had answered"))
+                    Err(Reason::new(Code::LeaseDoubtful, "the node's session lease could not be confirmed in time; \
+                                                          the request was abandoned before the receiver responded"))
                 }
                 delivered = push.deliver(&grant, seq, lines(&batch)) => delivered,
             };
@@ -175,7 +179,8 @@ impl FlowSink for PushSink {
 }
 
 impl Push {
-    /// A batch that does not come again is kept through a refusal, too.
+    /// Sends the batch, with retries. If its records would not arrive again, the batch is retried even after the
+    /// receiver has rejected it.
     async fn deliver(&self, grant: &Grant, seq: u64, body: Bytes) -> Result<(), Reason> {
         let key = format!("{}:{}:{seq}", grant.flow, grant.token);
         let (mut dice, mut stops) = (Dice::from_seed(0).fork(&key), self.stops.subscribe());
@@ -185,13 +190,13 @@ impl Push {
             let silent = || {
                 Err(Reason::new(
                     Code::SinkUnreachable,
-                    format!("the receiver does not answer within {ANSWER_WITHIN:?}"),
+                    format!("the receiver did not respond within {ANSWER_WITHIN:?}"),
                 )
                 .into())
             };
             let may_be_too_large = body.len() > SMALL && (answer.is_none() || failures >= 3);
             let Err(NotAccepted { reason, wait }) = answer.unwrap_or_else(silent) else { break };
-            // The next attempt begins with half as much.
+            // Fail this attempt of the flow. The next attempt starts with batches of half the size.
             if (reason.code == Code::SinkRefuses || may_be_too_large && wait.is_zero()) && self.comes_again {
                 return Err(reason);
             }
@@ -206,7 +211,8 @@ impl Push {
     }
 }
 
-/// A message of JSON may have come with line breaks between its parts.
+/// Encodes the batch with one record per line. Line breaks inside a record, which JSON allows between tokens, become
+/// spaces.
 fn lines(batch: &Batch) -> Bytes {
     let mut body = Vec::with_capacity(batch.rows.weight());
     for record in batch.rows.iter().map(|row| readable(&[], row.iter())) {

@@ -1,4 +1,4 @@
-//! A receiver behind a URL, and what its answers mean.
+//! Posts batches to a URL and interprets the responses.
 
 use std::sync::Arc;
 
@@ -32,18 +32,18 @@ pub(in crate::sink) struct HttpReceiver {
     client: HttpClient,
     files: Files,
     world: Arc<dyn World>,
-    /// Kept between two batches; a try that is given up takes it along.
+    /// The connection that is kept open between batches. A cancelled request drops it.
     idle: tokio::sync::Mutex<Option<(Uri, Connection)>>,
 }
 
-/// The URL and the headers, with their secrets as they are now.
+/// The URL and the headers, with the current values of their secrets.
 struct Target {
     uri: Uri,
     headers: HeaderMap,
 }
 
 impl Target {
-    /// Reads the files of secrets.
+    /// Resolves the URL and the headers. May block, because it reads secret files.
     fn of(sink: &HttpSink, content_type: &str) -> Result<Target, Reason> {
         let value = |text: &Text| match text {
             Text::Plain(text) | Text::Literal { text } => Ok(text.clone()),
@@ -51,7 +51,7 @@ impl Target {
         };
         let uri = value(&sink.url)?
             .parse()
-            .map_err(|error| Reason::new(Code::SinkRefuses, format!("the sink's url: {error}")))?;
+            .map_err(|error| Reason::new(Code::SinkRefuses, format!("invalid sink URL: {error}")))?;
         let mut headers = vec![("content-type", content_type.to_owned())];
         headers.extend(basic(&uri).map(|user| ("authorization", user)));
         for (name, text) in &sink.headers {
@@ -63,7 +63,7 @@ impl Target {
 }
 
 impl HttpReceiver {
-    /// Reads the files of secrets.
+    /// Creates the receiver. May block, because it reads secret files.
     pub(in crate::sink) fn new(
         sink: &HttpSink,
         codec: &Codec,
@@ -72,7 +72,7 @@ impl HttpReceiver {
     ) -> Result<HttpReceiver, Reason> {
         let content_type =
             if matches!(codec, Codec::Lines(_)) { "text/plain; charset=utf-8" } else { "application/x-ndjson" };
-        // A flow whose secret is missing does not start reading.
+        // Resolve the secrets now, so that a flow with a missing secret does not start reading.
         Target::of(sink, content_type)?;
         Ok(HttpReceiver {
             sink: sink.clone(),
@@ -84,7 +84,8 @@ impl HttpReceiver {
         })
     }
 
-    /// Files are read for each request, because one attempt may outlive many tokens.
+    /// Resolves the URL and the headers for one request. Secret files are read each time, because an access token may
+    /// be rotated many times while the flow runs.
     async fn target(&self) -> Result<Target, Reason> {
         let is_file = |text: &Text| matches!(text, Text::Secret(Secret::File(_)));
         if !self.sink.headers.values().chain([&self.sink.url]).any(is_file) {
@@ -93,7 +94,7 @@ impl HttpReceiver {
         let (sink, content_type) = (self.sink.clone(), self.content_type);
         let read = tokio::task::spawn_blocking(move || Target::of(&sink, content_type)).await;
         read.unwrap_or_else(|error| {
-            Err(Reason::new(Code::SecretMissing, format!("secrets could not be read: {error}")))
+            Err(Reason::new(Code::SecretMissing, format!("cannot read the sink's secrets: {error}")))
         })
     }
 
@@ -118,14 +119,16 @@ impl HttpReceiver {
         };
         let head = connection.send(request).await;
         let head = head.map_err(|error| Reason::new(Code::SinkUnreachable, format!("{}: {error}", server.address)))?;
-        // A refusal may come before all of the request has left.
+        // An error response may arrive before the whole request has been sent, so the connection is reused only after a
+        // success.
         *idle = head.status.is_success().then(|| (target.uri.clone(), connection));
         Ok(head)
     }
 }
 
 impl Receiver for HttpReceiver {
-    /// Of the URL only the host is ever shown, and of an answer its status: the rest may hold a token.
+    /// Posts one batch. Errors show only the URL's host and the response's status, because the rest may contain
+    /// credentials.
     fn post<'a>(&'a self, key: &'a str, body: Bytes, until: &'a Validity) -> BoxFuture<'a, Result<(), NotAccepted>> {
         Box::pin(async move {
             let target = self.target().await?;
@@ -141,8 +144,11 @@ impl Receiver for HttpReceiver {
             };
             let retry_after = head.headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok());
             let wait = Refusal { status: head.status.as_u16(), phrase: "", retry_after, location: None }.wait();
-            let detail =
-                format!("the receiver at {} answers {}{remedy}", target.uri.host().unwrap_or_default(), head.status);
+            let detail = format!(
+                "the receiver at {} responded with {}{remedy}",
+                target.uri.host().unwrap_or_default(),
+                head.status
+            );
             Err(NotAccepted { reason: Reason::new(code, detail), wait: wait.unwrap_or_default() })
         })
     }
