@@ -1,8 +1,6 @@
 //! A flow's condition, which shows at a glance whether an operator has to act. It is derived from the flow's state and
 //! reason, and decides the colour and the order in which flows are listed.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -78,11 +76,24 @@ impl FlowCondition {
             FlowCondition::Running => "running",
         }
     }
-}
 
-impl fmt::Display for FlowCondition {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(&self.as_str().replace('_', " "))
+    /// Looks up a condition by its name in the API.
+    pub fn named(name: &str) -> Option<FlowCondition> {
+        FlowCondition::ALL.into_iter().find(|condition| condition.as_str() == name)
+    }
+
+    /// Returns the flag to show next to the flow's state, if any. Text for people names the state and this flag, and
+    /// never the condition itself.
+    pub fn flag(self) -> Option<&'static str> {
+        match self {
+            FlowCondition::NeedsYou => Some("needs attention"),
+            FlowCondition::Notable => Some("warning"),
+            FlowCondition::Retrying
+            | FlowCondition::Starting
+            | FlowCondition::Stopping
+            | FlowCondition::Stopped
+            | FlowCondition::Running => None,
+        }
     }
 }
 
@@ -122,8 +133,10 @@ mod tests {
     fn the_words_are_those_of_the_api() {
         for condition in FlowCondition::ALL {
             assert_eq!(serde_json::to_value(condition).unwrap(), condition.as_str());
+            assert_eq!(FlowCondition::named(condition.as_str()), Some(condition));
         }
         assert!(FlowCondition::ALL.is_sorted());
-        assert_eq!(FlowCondition::NeedsYou.to_string(), "needs you");
+        let flags: Vec<&str> = FlowCondition::ALL.into_iter().filter_map(FlowCondition::flag).collect();
+        assert_eq!(flags, ["needs attention", "warning"]);
     }
 }

@@ -106,6 +106,7 @@ fn show(format: Format, event: &EventView) -> Result<(), Failure> {
         return show::json(Format::Ndjson, event);
     }
     let at = event.revision.map_or_else(String::new, |r| format!("r{r}"));
+    let detail = show::with_flag(&event.detail, event.condition.as_deref().unwrap_or_default());
     let about = event.flow.as_deref().or(event.node.as_deref()).unwrap_or("-");
-    show::line(format!("{at:<10} {:<20} {about:<28} {}", event.kind, event.detail))
+    show::line(format!("{at:<10} {:<20} {about:<28} {detail}", event.kind))
 }

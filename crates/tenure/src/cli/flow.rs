@@ -201,7 +201,9 @@ async fn ls(client: &Client, filter: &[(&str, String)], wide: bool) -> Result<()
             row.push(Cell::new(show::or_dash(flow.token.as_ref())));
             row.push(Cell::new(show::labels(&flow.labels)));
         }
-        row.push(Cell::new(flow.reason.as_ref().map(|r| format!("{}: {}", r.code, r.detail)).unwrap_or_default()));
+        let flag = show::flag(&flow.condition).map(|flag| format!("[{flag}] ")).unwrap_or_default();
+        let reason = flow.reason.as_ref().map(|r| format!("{flag}{}: {}", r.code, r.detail));
+        row.push(Cell::new(reason.unwrap_or_default()));
         table.add_row(row);
     }
     show::print(&table)?;
@@ -222,7 +224,7 @@ async fn show_one(client: &Client, id: &str) -> Result<(), Failure> {
     let mut facts = vec![
         ("id", flow.line.id.clone()),
         ("desired", flow.line.desired.clone()),
-        ("state", flow.line.state.to_string()),
+        ("state", show::with_flag(flow.line.state, &flow.line.condition)),
         ("reason", flow.line.reason.as_ref().map_or("-".into(), |r| format!("{}: {}", r.code, r.detail))),
         ("node", show::or_dash(flow.line.node.as_ref())),
         ("token", show::or_dash(flow.line.token.as_ref())),
@@ -283,7 +285,7 @@ async fn why(client: &Client, id: &str) -> Result<(), Failure> {
 /// Returns the text that `tenure flow why` prints.
 fn story(flow: &FlowView) -> String {
     let line = &flow.line;
-    let mut said = vec![headline(flow)];
+    let mut said = vec![show::with_flag(headline(flow), &line.condition)];
     if let Some(reason) = &line.reason {
         said.push(format!("  reason      {} ({})", reason.detail, reason.code));
         said.extend(Code::named(&reason.code).map(|code| format!("  remedy      {}", code.about().remedy)));
@@ -361,11 +363,12 @@ mod tests {
     #[test]
     fn why_tells_what_keeps_a_flow_from_running() {
         let waiting = view(json!({ "state": "pending", "node": null, "holder": null, "past": [], "state_for_ms": null,
+            "condition": "needs_you",
             "reason": { "code": "no_node", "detail": "no node has zone=eu" } }));
         let said = story(&waiting);
         assert!(
             said.starts_with(
-                "a should be running, but is pending and has no node\n  reason      no node has zone=eu \
+                "a should be running, but is pending and has no node [needs attention]\n  reason      no node has zone=eu \
                  (no_node)\n  remedy "
             ),
             "{said}"

@@ -56,19 +56,31 @@ impl Problem<'_> {
     }
 }
 
-/// How many flows are doing how, such as `3 need you, 1 retrying, 296 running`; worst first. Of an older server's flows it
-/// tells the states.
+/// Counts flows for a summary, such as `2 need attention, 1 waiting, 3 with a warning, 296 running, 4 suspended`.
+///
+/// A flagged flow is counted under its flag, and every other flow under its state. The groups are sorted by their worst
+/// condition, except that suspended and terminated flows come last.
 pub(super) fn tally<'a>(flows: impl IntoIterator<Item = &'a FlowLine>) -> String {
-    let mut counts: BTreeMap<(usize, String), usize> = BTreeMap::new();
+    const NEED_ATTENTION: &str = "need attention";
+    let mut groups: BTreeMap<String, (usize, usize)> = BTreeMap::new();
     for flow in flows {
-        let word = if flow.condition.is_empty() { flow.state.to_string() } else { flow.condition.replace('_', " ") };
-        *counts.entry((rank(flow), word)).or_default() += 1;
+        let (label, order) = match FlowCondition::named(&flow.condition) {
+            Some(FlowCondition::NeedsYou) => (NEED_ATTENTION.to_owned(), rank(flow)),
+            Some(FlowCondition::Notable) => ("with a warning".to_owned(), rank(flow)),
+            Some(FlowCondition::Stopped) => (flow.state.to_string(), usize::MAX),
+            _ => (flow.state.to_string(), rank(flow)),
+        };
+        let (first, number) = groups.entry(label).or_insert((order, 0));
+        *first = order.min(*first);
+        *number += 1;
     }
-    let told = counts.into_iter().map(|((rank, word), number)| match rank {
-        0 if number > 1 => format!("{number} need you"),
-        _ => format!("{number} {word}"),
+    let mut groups = Vec::from_iter(groups);
+    groups.sort_by_key(|(_, (order, _))| *order);
+    let parts = groups.iter().map(|(label, (_, number))| match (label.as_str(), number) {
+        (NEED_ATTENTION, 1) => "1 needs attention".to_owned(),
+        _ => format!("{number} {label}"),
     });
-    told.collect::<Vec<String>>().join(", ")
+    parts.collect::<Vec<String>>().join(", ")
 }
 
 #[cfg(test)]
@@ -90,7 +102,20 @@ mod tests {
     #[test]
     fn conditions_are_told_worst_first_and_of_an_older_server_the_states() {
         let new = [flow("running", "running"), flow("waiting", "needs_you"), flow("waiting", "needs_you")];
-        assert_eq!(tally(&new), "2 need you, 1 running");
+        assert_eq!(tally(&new), "2 need attention, 1 running");
+        let mixed = [
+            flow("suspended", "stopped"),
+            flow("running", "running"),
+            flow("running", "notable"),
+            flow("waiting", "starting"),
+            flow("waiting", "retrying"),
+            flow("terminating", "stopping"),
+            flow("running", "needs_you"),
+        ];
+        assert_eq!(
+            tally(&mixed),
+            "1 needs attention, 2 waiting, 1 with a warning, 1 terminating, 1 running, 1 suspended"
+        );
         assert_eq!(tally(&[flow("running", ""), flow("waiting", "")]), "1 running, 1 waiting");
     }
 }

@@ -2,13 +2,17 @@
 //! pipe (`| head`) is not an error.
 
 use std::{
+    fmt::Display,
     io::{self, Write as _},
     time::Duration,
 };
 
 use comfy_table::{Attribute, Cell, Color, ContentArrangement, Table, presets};
 use serde::Serialize;
-use tenure_core::text::{self, printable_json, printable_lines};
+use tenure_core::{
+    flow::FlowCondition,
+    text::{self, printable_json, printable_lines},
+};
 
 use super::{failure::Failure, format::Format};
 use crate::api::views::StateView;
@@ -79,6 +83,16 @@ pub(super) fn state(state: StateView) -> Cell {
         StateView::Suspended | StateView::Terminated => Color::DarkGrey,
     };
     Cell::new(state).fg(colour)
+}
+
+/// Returns the flag for a condition from the API: `needs attention`, `warning`, or none.
+pub(super) fn flag(condition: &str) -> Option<&'static str> {
+    FlowCondition::named(condition)?.flag()
+}
+
+/// Appends the condition's flag to `text`, if there is one: `waiting [needs attention]`.
+pub(super) fn with_flag(text: impl Display, condition: &str) -> String {
+    flag(condition).map_or_else(|| text.to_string(), |flag| format!("{text} [{flag}]"))
 }
 
 /// Formats a value, or returns a dash if there is none.

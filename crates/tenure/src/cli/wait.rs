@@ -7,7 +7,7 @@ use serde::Serialize;
 use tenure_core::flow::spec::Span;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::{client::Client, failure::Failure, format::Format, show};
+use super::{client::Client, failure::Failure, format::Format, problems::tally, show};
 use crate::api::views::{ClusterView, FlowLine, NodePage, PlanView};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -89,7 +89,10 @@ impl Wait {
             None => Ok(Settled { nodes, running: flows.len() - down.len(), down: down.len() }),
             Some(FlowLine { id, reason, .. }) => {
                 let why = reason.as_ref().map(|it| format!(" ({}: {})", it.code, it.detail)).unwrap_or_default();
-                Err(format!("{} of {} flows do not run, such as {id}{why}; see --allow-down", down.len(), flows.len()))
+                let (count, total, states) = (down.len(), flows.len(), tally(down.iter().copied()));
+                Err(format!(
+                    "{count} of {total} flows are not running normally ({states}), such as {id}{why}; see --allow-down"
+                ))
             }
         })
     }

@@ -62,8 +62,9 @@ fn told(event: &EventView) -> Option<(String, String)> {
             ("starting" | "stopping" | "stopped", _) => None,
             (condition, reason) => {
                 let cause = reason.as_ref().map(|reason| reason.title.clone().unwrap_or_else(|| reason.code.clone()));
-                let doing = if matches!(condition, "running" | "notable") { condition } else { "down" };
-                Some((doing.to_owned(), cause.unwrap_or_default()))
+                // Events have no field for the state, but the detail of a `flow.state` event begins with it.
+                let state = event.detail.split_once(':').map_or(event.detail.as_str(), |(state, _)| state);
+                Some((show::with_flag(state, condition), cause.unwrap_or_default()))
             }
         },
         "flow.created" | "flow.removed" | "flow.updated" | "flow.restarted" | "flow.suspended" | "flow.terminated" => {
@@ -105,5 +106,16 @@ mod tests {
         let mut activity = Activity::default();
         activity.hear(&event("flow.state", Some("a"), 0, json!({ "condition": "starting" })));
         assert_eq!(activity.lines(0).count(), 0);
+
+        for (flow, condition, detail) in [
+            ("a", "retrying", "waiting: source_closed: x"),
+            ("b", "needs_you", "waiting: secret_missing: x"),
+            ("c", "notable", "running: quiet: x"),
+            ("d", "running", "running"),
+        ] {
+            activity.hear(&event("flow.state", Some(flow), 0, json!({ "condition": condition, "detail": detail })));
+        }
+        let lines: Vec<String> = activity.lines(0).map(|line| line.replace("    0ms ago  ", "")).collect();
+        assert_eq!(lines, ["d running", "c running [warning]", "b waiting [needs attention]", "a waiting"]);
     }
 }

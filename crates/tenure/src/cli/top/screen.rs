@@ -197,8 +197,8 @@ mod tests {
     #[test]
     fn the_first_screen_says_what_is_wrong_and_what_helps() {
         let expected = "\
-3 flows: 2 need you, 1 running
-8 records/s, 300 B/s; n1 answers
+3 flows: 2 need attention, 1 running
+8 records/s, 300 B/s; reported by n1
 voter n2 is gone
 
      2  Secret is missing: PG_URL\\u{1b}[2J is not set
