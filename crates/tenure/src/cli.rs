@@ -53,7 +53,7 @@ Exit codes: 0 success, 1 failure, 2 invalid usage, 3 not found, 4 conflict, 5 cl
 
 /// Keeps every data feed running on exactly one node of a cluster, and stores its records exactly once.
 #[derive(Parser)]
-#[command(name = "tenure", version, after_help = EXAMPLES, max_term_width = 110, disable_help_subcommand = true)]
+#[command(name = "tenure", version, after_help = EXAMPLES, max_term_width = 110)]
 struct Cli {
     #[command(flatten)]
     ask: Ask,

@@ -27,10 +27,15 @@ fn page() -> io::Result<String> {
     man.render_synopsis_section(&mut start)?;
     man.render_options_section(&mut start)?;
     let mut page = String::from_utf8_lossy(&start).into_owned() + ".SH COMMANDS\n";
-    for command in root.get_subcommands() {
+    for command in documented_subcommands(&root) {
         page += &section(command)?;
     }
     Ok(page + ".SH NOTES\n" + &below_heading(|out| man.render_extra_section(out))?)
+}
+
+/// Returns the subcommands without the generated `help`, which contains a copy of every other command.
+fn documented_subcommands(command: &Command) -> impl Iterator<Item = &Command> {
+    command.get_subcommands().filter(|below| below.get_name() != "help")
 }
 
 /// Renders one command and its subcommands. Global options are left out, because they are listed once at the top.
@@ -47,7 +52,7 @@ fn section(command: &Command) -> io::Result<String> {
     if command.get_after_help().is_some() {
         text = text + ".PP\n" + &below_heading(|out| man.render_extra_section(out))?;
     }
-    for below in command.get_subcommands() {
+    for below in documented_subcommands(command) {
         text += &section(below)?;
     }
     Ok(text)
@@ -80,6 +85,7 @@ mod tests {
         ] {
             assert!(page.contains(told), "{told}: {page}");
         }
+        assert!(!page.contains("tenure help") && !page.contains("tenure flow help"), "{page}");
         assert_eq!(page.matches("\\fBTENURE_SERVER").count(), 1, "global options are listed once: {page}");
     }
 }

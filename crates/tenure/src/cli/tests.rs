@@ -24,6 +24,12 @@ fn every_command_says_what_it_does() {
         }
     }
     walk(&Cli::command());
+
+    for (line, usage) in [("tenure help", "Usage: tenure [OPTIONS]"), ("tenure help flow", "Usage: tenure flow ")] {
+        let help = Cli::try_parse_from(line.split(' ')).err().unwrap();
+        assert_eq!(help.kind(), clap::error::ErrorKind::DisplayHelp, "{line}");
+        assert!(help.to_string().contains(usage), "{help}");
+    }
 }
 
 #[test]
