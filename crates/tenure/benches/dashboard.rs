@@ -34,7 +34,7 @@ async fn main() {
     for _ in 0..TURNS {
         let without = percent_busy(pid).await;
         let mut page = Page::open(&format!("http://{}/", bed.fleet.api(0).address())).await;
-        page.shows("headline", &["flows run"], PATIENCE).await;
+        page.shows("headline", &["flows are running"], PATIENCE).await;
         let with = percent_busy(pid).await;
         page.shows("freshness", &["Live"], PATIENCE).await;
         let cost = with - without;

@@ -1,5 +1,5 @@
-//! The page that people keep open, at `/` of every node. Programs get JSON there. The browser runs the files as they are:
-//! no build, and nothing from elsewhere.
+//! The dashboard, served to browsers at `/` of every node. Other clients get JSON there. The files are served as they
+//! are, with no build step and no external resources.
 
 use axum::{
     Json, Router,
@@ -12,27 +12,28 @@ use serde_json::json;
 
 use super::problem::Problem;
 
-/// Nothing but these files runs, and no text becomes markup, whatever a script does.
+/// The content security policy. It allows only the dashboard's own files to run, and stops scripts from turning text
+/// into markup.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; base-uri 'none'; \
-                      form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'";
+    form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'";
 const PAGE: &str = include_str!("dashboard/index.html");
 
-/// Names them, with their texts.
+/// Expands to a slice of `(name, contents)` pairs for the given dashboard files.
 macro_rules! files {
     ($($name:literal)+) => { &[$(($name, include_str!(concat!("dashboard/", $name)))),+] };
 }
 
 const FILES: &[(&str, &str)] = files! {
     "dashboard.css" "main.js" "actions.js" "address.js" "cluster.js" "dom.js" "events.js" "headline.js" "list.js" "map.js"
-    "older.js" "panel.js" "problems.js" "search.js" "words.js"
+    "compat.js" "panel.js" "problems.js" "search.js" "format.js"
 };
 
-/// `/`, and the files of its page.
+/// Returns the routes for `/` and the dashboard's files.
 pub(super) fn router<S: Clone + Send + Sync + 'static>() -> Router<S> {
     Router::new().route("/", get(index)).route("/dashboard/{name}", get(file))
 }
 
-/// Browsers name HTML; a client that takes anything is a program.
+/// Serves the dashboard to clients that explicitly accept HTML, as browsers do, and a JSON index to all others.
 async fn index(headers: HeaderMap) -> Response {
     let accepts = headers.get_all(header::ACCEPT).iter().filter_map(|value| value.to_str().ok());
     if accepts.flat_map(|value| value.split(',')).any(|kind| kind.trim().to_ascii_lowercase().starts_with("text/html"))
@@ -48,7 +49,7 @@ async fn file(Path(name): Path<String>) -> Response {
     match FILES.iter().find(|(known, _)| *known == name) {
         Some((name, text)) if name.ends_with(".css") => answer("text/css; charset=utf-8", text),
         Some((_, text)) => answer("text/javascript; charset=utf-8", text),
-        None => Problem::new(StatusCode::NOT_FOUND, "path_not_found", format!("the page has no file {name:?}"))
+        None => Problem::new(StatusCode::NOT_FOUND, "path_not_found", format!("the dashboard has no file {name:?}"))
             .into_response(),
     }
 }
@@ -57,7 +58,7 @@ fn answer(kind: &'static str, text: &'static str) -> Response {
     let headers = [
         (header::CONTENT_TYPE, kind),
         (header::CONTENT_SECURITY_POLICY, POLICY),
-        // The next release has other files under the same names.
+        // The next release serves different contents under the same names.
         (header::CACHE_CONTROL, "no-cache"),
         (header::VARY, "accept"),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),

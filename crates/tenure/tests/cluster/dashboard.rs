@@ -1,4 +1,4 @@
-//! The dashboard in a real browser, before a real cluster.
+//! Tests the dashboard in a real browser against a real cluster.
 
 use std::process::Command;
 
@@ -14,7 +14,7 @@ async fn page_of(bed: &Bed, node: usize) -> Page {
     Page::open(&format!("http://{}/", bed.fleet.api(node).address())).await
 }
 
-/// Nothing that the browser would complain of, such as a script that the page's policy refuses.
+/// Asserts that the browser reported no errors, such as a script blocked by the content security policy.
 fn assert_calm(page: &Page) {
     assert!(page.complaints.is_empty(), "{:?}", page.complaints);
 }
@@ -24,7 +24,7 @@ async fn killed_or_not_whether_everything_runs_is_one_sentence_and_a_dead_nodes_
     let mut bed = Bed::new(3, 0, &FeedPlan::new(300)).await;
     bed.run_feeds(0..300).await;
     let mut page = page_of(&bed, 0).await;
-    page.shows("headline", &["All 300 flows run", "3 of 3 nodes live"], PATIENCE).await;
+    page.shows("headline", &["All 300 flows are running", "3 of 3 nodes live"], PATIENCE).await;
     page.shows("groups", &["n1 100", "n2 100", "n3 100"], PATIENCE).await;
     figure(page.text("headline").await);
     assert_calm(&page);
@@ -32,7 +32,7 @@ async fn killed_or_not_whether_everything_runs_is_one_sentence_and_a_dead_nodes_
     bed.kill(1);
     let took = page.shows("activity", &["100 flows moved", "holder n2 gone"], PATIENCE).await;
     figure(format!("{took:.1?} after SIGKILL: {}", page.text("activity").await));
-    page.shows("headline", &["All 300 flows run", "2 of 3 nodes live", "voter n2 is gone"], PATIENCE).await;
+    page.shows("headline", &["All 300 flows are running", "2 of 3 nodes live", "voter n2 is gone"], PATIENCE).await;
     page.shows("groups", &["n2 0 gone"], PATIENCE).await;
     assert_calm(&page);
 }
@@ -45,7 +45,7 @@ async fn markup_in_a_label_is_shown_as_it_was_typed() {
     document["labels"] = json!({ "customer": TYPED, "<b>": "x" });
     bed.api().put(&document).await.expect("it is applied");
     let mut page = page_of(&bed, 0).await;
-    page.shows("headline", &["1 flow runs"], PATIENCE).await;
+    page.shows("headline", &["1 flow is running"], PATIENCE).await;
     let id = bed.server.name(0).to_owned();
     page.eval(&format!("location.hash = 'by=customer&flow={id}'")).await;
     for place in ["panel", "groups"] {
@@ -55,7 +55,7 @@ async fn markup_in_a_label_is_shown_as_it_was_typed() {
     figure(format!("{elements} elements made of the label {TYPED}"));
     assert_eq!((elements, page.eval("document.title").await), (json!(0), json!("Tenure")));
     assert_calm(&page);
-    // Nor could a script of ours make markup by mistake, or call another origin.
+    // The content security policy also stops our own scripts from inserting markup or calling another origin.
     let markup = "try { document.body.innerHTML = '<b>x</b>'; 'taken' } catch (error) { error.name }";
     assert_eq!(page.eval(markup).await, "TypeError");
     let elsewhere = format!(
@@ -73,7 +73,7 @@ async fn a_flow_is_found_opened_and_suspended_by_keyboard_alone() {
     let mut bed = Bed::new(1, 0, &FeedPlan::new(12)).await;
     bed.run_feeds(0..12).await;
     let mut page = page_of(&bed, 0).await;
-    page.shows("headline", &["All 12 flows run"], PATIENCE).await;
+    page.shows("headline", &["All 12 flows are running"], PATIENCE).await;
     let id = bed.server.name(7).to_owned();
     page.press("/").await;
     for key in id.chars() {
@@ -85,9 +85,9 @@ async fn a_flow_is_found_opened_and_suspended_by_keyboard_alone() {
     page.shows("panel", &["running", "Suspend"], PATIENCE).await;
     page.tab_to("Suspend").await;
     page.press("Enter").await;
-    page.shows("dialog", &[&format!("Suspend {id}?"), "not one more byte"], PATIENCE).await;
+    page.shows("dialog", &[&format!("Suspend {id}?"), "nothing more is written to the sink"], PATIENCE).await;
     page.press("Enter").await;
-    page.shows("panel", &["stopped", "Resume"], PATIENCE).await;
+    page.shows("panel", &["suspended", "Resume"], PATIENCE).await;
     assert_eq!(bed.flows().await[&id].state, "suspended");
     figure(format!("{id} was found, opened and suspended with keys alone"));
     assert_calm(&page);
@@ -110,12 +110,12 @@ async fn a_page_whose_server_is_frozen_turns_grey_and_leads_to_others() {
     let mut bed = Bed::new(3, 0, &FeedPlan::new(30)).await;
     bed.run_feeds(0..30).await;
     let mut page = page_of(&bed, 0).await;
-    page.shows("headline", &["All 30 flows run"], PATIENCE).await;
+    page.shows("headline", &["All 30 flows are running"], PATIENCE).await;
     bed.fleet.freeze(0).expect("it is frozen");
-    let took = page.shows("freshness", &["n1 has not answered since", "Ask n2 n3"], PATIENCE).await;
+    let took = page.shows("freshness", &["n1 has not responded since", "Try another node: n2 n3"], PATIENCE).await;
     figure(format!("{took:.1?} after SIGSTOP: {}", page.text("freshness").await));
     assert_eq!(page.eval("getComputedStyle(document.querySelector('main')).filter").await, "grayscale(1)");
-    bed.fleet.thaw(0).expect("it goes on");
+    bed.fleet.thaw(0).expect("the node resumes");
     page.shows("freshness", &["Live from n1"], PATIENCE).await;
 }
 
@@ -128,16 +128,16 @@ async fn many_flows_have_a_cell_each() {
         assert_eq!(bed.api().apply(some).await.expect("they are applied").failed, 0);
     }
     let mut page = page_of(&bed, 0).await;
-    page.shows("headline", &["9,900 flows need you", "100 of 10,000 run"], PATIENCE).await;
+    page.shows("headline", &["9,900 flows need attention", "9,900 need attention, 100 running"], PATIENCE).await;
     assert_eq!(page.eval("document.querySelectorAll('.cells > i').length").await, json!(FLOWS));
-    // Every cell is made anew; asking for a height has the browser lay them out.
+    // Recreate every cell. Reading `offsetHeight` forces the browser to lay them out.
     let anew = "(() => { document.querySelectorAll('.cells').forEach((cells) => cells.replaceChildren());
         const from = performance.now(); dispatchEvent(new Event('resize')); document.body.offsetHeight;
         return performance.now() - from; })()";
     let drawn = page.eval(anew).await.as_f64().expect("milliseconds");
     assert_eq!(page.eval("document.querySelectorAll('.cells > i').length").await, json!(FLOWS));
     figure(format!("{FLOWS} cells, made and laid out in {drawn:.0} ms"));
-    page.shows("problems", &["9,900 No node fits"], PATIENCE).await;
+    page.shows("problems", &["9,900 No eligible node"], PATIENCE).await;
     assert_calm(&page);
 }
 
@@ -151,7 +151,7 @@ async fn on_a_phone_what_a_search_finds_is_suspended_together_and_top_says_the_s
     }
     let mut page = page_of(&bed, 1).await;
     page.screen(390, 844, "dark").await;
-    page.shows("headline", &["All 4 flows run"], PATIENCE).await;
+    page.shows("headline", &["All 4 flows are running"], PATIENCE).await;
     assert_eq!(page.eval("document.documentElement.scrollWidth").await, 390);
     page.eval("location.hash = 'q=customer%3Dother'").await;
     page.shows("list", &["0 flows found"], PATIENCE).await;
@@ -161,10 +161,10 @@ async fn on_a_phone_what_a_search_finds_is_suspended_together_and_top_says_the_s
     page.press("Enter").await;
     page.shows("dialog", &["Suspend 2 flows?"], PATIENCE).await;
     page.press("Enter").await;
-    page.shows("tools", &["2 stopped", "2 running"], PATIENCE).await;
+    page.shows("tools", &["2 suspended", "2 running"], PATIENCE).await;
     assert_calm(&page);
 
     let server = bed.api().address().to_string();
     let top = Command::new(env!("CARGO_BIN_EXE_tenure")).args(["top", "--server", &server]).output().expect("it runs");
-    assert!(String::from_utf8_lossy(&top.stdout).starts_with("4 flows: 2 stopped"), "{top:?}");
+    assert!(String::from_utf8_lossy(&top.stdout).starts_with("4 flows: 2 running, 2 suspended"), "{top:?}");
 }

@@ -1,126 +1,129 @@
-// What can be done with flows and nodes: first the page says what will happen, then there is a button.
+// Actions on flows and nodes. Each action first opens a dialog that explains its effects and asks for confirmation.
 
 import { address } from "./address.js";
-import { ask, cluster, nodeNamed, readWithin } from "./cluster.js";
+import { request, cluster, nodeNamed, scheduleRead } from "./cluster.js";
 import { byId, element } from "./dom.js";
 import { openFlow, readOpenFlow } from "./panel.js";
 import { search } from "./search.js";
-import { count, number } from "./words.js";
+import { count, number } from "./format.js";
 
-const isWanted = (flow) => flow.desired === "run";
+const shouldRun = (flow) => flow.desired === "run";
 
-/** `fits`: the flows for which it means something. `effects`: what will happen, a sentence a line. */
+/** The actions on flows. `appliesTo` selects the flows that an action can affect; `effects` returns the lines of its dialog. */
 const FLOW_ACTIONS = {
   suspend: {
-    word: "Suspend",
-    fits: isWanted,
-    effects: (flow) => ["What has arrived is stored, then reading stops. Done means: not one more byte enters the database.", meanwhile(flow)],
+    label: "Suspend",
+    appliesTo: shouldRun,
+    effects: (flow) => ["Records already received are stored, and reading stops. Once the flow is suspended, nothing more is written to the sink.", suspendWarning(flow)],
   },
   resume: {
-    word: "Resume",
-    fits: (flow) => flow.desired === "suspended", // a terminated one is resumed from its own page only
-    effects: () => ["The cluster picks a node, and reading goes on from the position in the database."],
+    label: "Resume",
+    appliesTo: (flow) => flow.desired === "suspended", // A terminated flow can be resumed only from its own panel.
+    effects: () => ["The cluster picks a node, and reading continues from the position stored in the sink."],
   },
   restart: {
-    word: "Restart",
-    fits: isWanted,
-    effects: () => ["The connection is closed and opened anew on the same node. Reading goes on from the position in the database."],
+    label: "Restart",
+    appliesTo: shouldRun,
+    effects: () => ["The flow restarts on the same node and reconnects. Reading continues from the position stored in the sink."],
   },
   move: {
-    word: "Move",
-    effects: () => ["Its node stores what has arrived and hands over. The gap is a fraction of a second."],
-    choice: () => element("label", "To ", element("select", { id: "to" }, homes(openFlow()?.node).map(homeOption))),
+    label: "Move",
+    effects: () => ["The current node stores the records it has received and hands the flow over. Reading pauses for a fraction of a second."],
+    choice: () => element("label", "To ", element("select", { id: "to" }, targetNodes(openFlow()?.node).map(nodeOption))),
     body: () => ({ to: byId("to").value }),
   },
 };
 const NODE_ACTIONS = {
-  drain: { word: "Drain", effects: drained },
-  cordon: { word: "Cordon", effects: (name) => [`${name} keeps its flows and takes no further ones.`] },
-  uncordon: { word: "Open again", effects: (name) => [`${name} takes flows again. Some move to it soon.`] },
+  drain: { label: "Drain", effects: drainEffects },
+  cordon: { label: "Cordon", effects: (name) => [`${name} keeps its flows but gets no new ones.`] },
+  uncordon: { label: "Uncordon", effects: (name) => [`${name} accepts flows again. Some flows will move to it soon.`] },
 };
 
-/** What becomes of the records that a feed sends while it is suspended. */
-function meanwhile(id) {
-  if (!id || openFlow()?.id !== id) return "Where a feed can go on from a position, nothing is lost.";
-  const goesOn = /\{position[|}]/.test(JSON.stringify(openFlow().spec?.source ?? ""));
-  return goesOn
-    ? "It keeps its position: what the feed sends meanwhile is fetched later."
-    : "This feed has no position to go on from: what it sends meanwhile is lost.";
+/** Explains what happens to the records that a feed sends while its flow is suspended. */
+function suspendWarning(id) {
+  if (!id || openFlow()?.id !== id) return "Feeds that can resume from a position lose no records.";
+  const canResume = /\{position[|}]/.test(JSON.stringify(openFlow().spec?.source ?? ""));
+  return canResume
+    ? "The flow keeps its position, so records sent while it is suspended are fetched when it resumes."
+    : "This feed cannot resume from a position, so records sent while the flow is suspended are lost.";
 }
 
-/** The nodes that take flows, but for one. */
-const homes = (but) => cluster.nodes.filter((node) => node.state === "live" && !node.cordon && node.role !== "server" && node.name !== but);
-const homeOption = (node) => element("option", { value: node.name }, `${node.name} (${count(node.flows, "flow")})`);
+/** Returns the nodes that accept flows, other than `except`. */
+const targetNodes = (except) => cluster.nodes.filter((node) => node.state === "live" && !node.cordon && node.role !== "server" && node.name !== except);
+const nodeOption = (node) => element("option", { value: node.name }, `${node.name} (${count(node.flows, "flow")})`);
 
-function drained(name) {
+function drainEffects(name) {
   const { flows, weight } = nodeNamed(name);
-  const others = homes(name);
+  const others = targetNodes(name);
   const room = others.reduce((sum, node) => sum + (node.capacity ? Math.max(0, node.capacity - node.weight) : Infinity), 0);
   const where = others.length > 4 ? count(others.length, "node") : others.map((node) => node.name).join(", ");
   return [
-    where ? `${count(flows, "flow")} ${flows === 1 ? "moves" : "move"} to ${where}, a few at a time.` : "No other node takes flows, so nothing moves yet.",
-    where && room < weight && "There is not room for all of them. Those that find none stay.",
-    `${name} takes no further flows until you open it again.`,
+    where ? `${count(flows, "flow")} will move to ${where}, a few at a time.` : "No other node accepts flows, so none can move yet.",
+    where && room < weight && "The other nodes do not have capacity for all of them. Flows that do not fit stay where they are.",
+    `${name} gets no new flows until you uncordon it.`,
   ];
 }
 
-/** A button for what the panel shows, or for all of these flows that it fits; none if it fits none. */
+/**
+ * Returns a button for the flow or node in the panel or, if `flows` is given, for those that the action applies to.
+ * Returns false if it applies to none.
+ */
 export function actionButton(verb, flows) {
-  const { word, fits } = FLOW_ACTIONS[verb] ?? NODE_ACTIONS[verb];
-  const fitting = flows?.filter(fits).length;
-  return fitting !== 0 && element("button", { "data-action": verb, "data-found": flows != null }, `${word}${flows ? ` ${number(fitting)}` : ""} …`);
+  const { label, appliesTo } = FLOW_ACTIONS[verb] ?? NODE_ACTIONS[verb];
+  const applicable = flows?.filter(appliesTo).length;
+  return applicable !== 0 && element("button", { "data-action": verb, "data-found": flows != null }, `${label}${flows ? ` ${number(applicable)}` : ""} …`);
 }
 
-/** Every button of an action asks before it acts. */
+/** Makes every action button open a confirmation dialog. */
 export function watchActions() {
   document.addEventListener("click", (event) => {
     const { action: verb, found } = event.target.closest("button")?.dataset ?? {};
     if (!verb) return;
-    const fits = FLOW_ACTIONS[verb]?.fits;
+    const appliesTo = FLOW_ACTIONS[verb]?.appliesTo;
     const shown = address().get("flow") ?? address().get("node");
-    askFirst(verb, found != null ? cluster.flows.filter(search.finds).filter(fits).map((flow) => flow.id) : [shown]);
+    confirmAction(verb, found != null ? cluster.flows.filter(search.matches).filter(appliesTo).map((flow) => flow.id) : [shown]);
   });
 }
 
-function askFirst(verb, names) {
+function confirmAction(verb, names) {
   const action = FLOW_ACTIONS[verb] ?? NODE_ACTIONS[verb];
   const only = names.length === 1 ? names[0] : null;
   const flows = count(names.length, "flow");
-  const go = element("button.go", only ? action.word : `${action.word} ${flows}`);
+  const go = element("button.go", only ? action.label : `${action.label} ${flows}`);
   const cancel = element("button", "Cancel");
   cancel.onclick = () => byId("dialog").close();
   go.onclick = async () => {
     go.disabled = true;
     const body = action.body?.() ?? {};
-    const goesOn = () => go.isConnected && byId("dialog").open;
-    const { done, failures } = await callForEach(verb, names, body, goesOn, (left) => (go.textContent = `${number(left)} to go`));
-    readWithin(0);
+    const isStillOpen = () => go.isConnected && byId("dialog").open;
+    const { done, failures } = await requestForEach(verb, names, body, isStillOpen, (left) => (go.textContent = `${number(left)} remaining`));
+    scheduleRead(0);
     if (openFlow()) readOpenFlow(openFlow().id);
-    byId("said").textContent = `${action.word}: ${done} of ${names.length} done, ${failures.length} failed`;
-    if (!goesOn()) return;
+    byId("announcement").textContent = `${action.label}: ${done} of ${names.length} done, ${failures.length} failed`;
+    if (!isStillOpen()) return;
     if (!failures.length) return byId("dialog").close();
     cancel.textContent = "Close";
     fillDialog(`${failures.length} of ${names.length} failed`, failures.slice(0, 10), element("div.buttons", cancel));
   };
-  fillDialog(`${action.word} ${only ?? flows}?`, action.effects(only), action.choice?.() ?? "", element("div.buttons", go, cancel));
+  fillDialog(`${action.label} ${only ?? flows}?`, action.effects(only), action.choice?.() ?? "", element("div.buttons", go, cancel));
   byId("dialog").showModal();
   go.focus();
 }
 
-function fillDialog(question, lines, ...more) {
+function fillDialog(title, lines, ...more) {
   const items = lines.filter(Boolean).map((line) => element("li", line));
-  byId("dialog").replaceChildren(element("h2", { id: "question" }, question), element("ul", items), ...more);
+  byId("dialog").replaceChildren(element("h2", { id: "dialog-title" }, title), element("ul", items), ...more);
 }
 
-/** Calls for all of them, four at a time, until somebody cancels. */
-async function callForEach(verb, names, body, goesOn, tellLeft) {
+/** Sends the request for each name, four at a time, until all are done or the user cancels. */
+async function requestForEach(verb, names, body, isStillOpen, onProgress) {
   const kind = NODE_ACTIONS[verb] ? "nodes" : "flows";
   const [waiting, failures] = [[...names], []];
   const work = async () => {
-    while (waiting.length && goesOn()) {
+    while (waiting.length && isStillOpen()) {
       const name = waiting.shift();
-      await ask(`/v1/${kind}/${encodeURIComponent(name)}/${verb}`, body).catch((error) => failures.push(`${name}: ${error.message}`));
-      tellLeft(waiting.length);
+      await request(`/v1/${kind}/${encodeURIComponent(name)}/${verb}`, body).catch((error) => failures.push(`${name}: ${error.message}`));
+      onProgress(waiting.length);
     }
   };
   await Promise.all([work(), work(), work(), work()]);

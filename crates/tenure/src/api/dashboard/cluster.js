@@ -1,136 +1,159 @@
-// What the cluster says, kept current. Events say when to look, and the list says what is. A whole read every few
-// seconds repairs whatever was missed.
+// Polls the API to keep the cluster's state current. Events only trigger a poll; the data always comes from the list of
+// flows. A periodic full read repairs anything that was missed.
 
-import { CONDITIONS } from "./words.js";
+import { CONDITIONS, summaryKey } from "./format.js";
 import { searchable } from "./address.js";
-import { completeFlow, completeNode } from "./older.js";
+import { upgradeFlow, upgradeNode } from "./compat.js";
 
-/** The latest answers. */
+/** The latest responses from the API. */
 export const cluster = {
   flows: [],
   flowsById: new Map(),
   nodes: [],
-  /** The answer of `/v1/cluster`. */
+  /** The response of `/v1/cluster`. */
   status: null,
-  /** When everything was read last, and until when that counts as fresh. */
+  /** The time of the last successful poll, and the time after which its data counts as stale. */
   readAt: 0,
   freshUntil: 0,
-  /** Why the last read failed. */
-  trouble: null,
+  /** The error message of the last poll, if it failed. */
+  error: null,
 };
 
-const PAGE = 10_000;
-/** A server is asked at most so often, a slow one less; and at least every five seconds, to see that it answers. */
-const REST = 1000;
-const REST_FACTOR = 15;
-const EVERY = 5000;
-/** Rates and ages change without an event: all flows are read anew after this, a millisecond a flow, or 60 times what it took. */
-const WHOLE_EVERY = 4000;
-const WHOLE_FACTOR = 60;
-/** An answer that is this late makes the page look old. */
-const LATE = 8000;
+const PAGE_SIZE = 10_000;
+/**
+ * The minimum pause between polls in milliseconds. For a slow server it grows to `POLL_PAUSE_FACTOR` times the duration
+ * of the last poll. A poll happens at least every `MAX_POLL_INTERVAL`, to check that the server still responds.
+ */
+const MIN_POLL_PAUSE = 1000;
+const POLL_PAUSE_FACTOR = 15;
+const MAX_POLL_INTERVAL = 5000;
+/**
+ * Rates and ages change without an event, so all flows are read again periodically. The interval is the longest of this
+ * value, one millisecond per flow, and `FULL_READ_FACTOR` times the duration of the last full read.
+ */
+const MIN_FULL_READ_INTERVAL = 4000;
+const FULL_READ_FACTOR = 60;
+/** The page is marked as stale once a poll is overdue by this many milliseconds. */
+const STALE_THRESHOLD = 8000;
 
-/** Calls the API; an error says what it was told. */
-export async function ask(path, body) {
+/** Sends a GET request to the API, or a POST if there is a body. On failure, throws an error with the API's message. */
+export async function request(path, body) {
   const post = body && { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify(body) };
   const response = await fetch(path, { ...post, signal: AbortSignal.timeout(body ? 120_000 : 10_000) });
-  const answer = await response.json().catch(() => ({}));
+  const result = await response.json().catch(() => ({}));
   if (!response.ok) {
-    const said = [answer.detail ?? `HTTP ${response.status}`, answer.changed, answer.hint];
-    throw new Error(said.filter(Boolean).join(" · "));
+    const parts = [result.detail ?? `HTTP ${response.status}`, result.changed, result.hint];
+    throw new Error(parts.filter(Boolean).join(" · "));
   }
-  return answer;
+  return result;
 }
 
 let mark = null;
-let wholeAt = 0;
+let nextFullReadAt = 0;
 
 /** Reads all flows, or those that changed since the last read. */
 async function readFlows() {
-  const begun = performance.now();
-  const since = mark && begun < wholeAt ? `&since=${encodeURIComponent(mark)}` : "";
-  let page = await ask(`/v1/flows?limit=${PAGE}${since}`);
-  const { gone } = page; // only an answer about changes has it
+  const startedAt = performance.now();
+  const since = mark && startedAt < nextFullReadAt ? `&since=${encodeURIComponent(mark)}` : "";
+  let page = await request(`/v1/flows?limit=${PAGE_SIZE}${since}`);
+  const { gone } = page; // Present only if the response lists changes rather than all flows.
   const flowsById = gone ? cluster.flowsById : new Map();
   gone?.forEach((id) => flowsById.delete(id));
   const next = page.mark;
   for (;;) {
-    for (const flow of page.flows.map(completeFlow)) flowsById.set(flow.id, { ...flow, words: wordsOf(flow) });
+    for (const flow of page.flows.map(upgradeFlow)) flowsById.set(flow.id, { ...flow, searchText: searchText(flow) });
     if (!page.next) break;
-    page = await ask(`/v1/flows?limit=${PAGE}&cursor=${encodeURIComponent(page.next)}`);
+    page = await request(`/v1/flows?limit=${PAGE_SIZE}&cursor=${encodeURIComponent(page.next)}`);
   }
   mark = next;
-  if (!gone) wholeAt = performance.now() + Math.max(WHOLE_EVERY, flowsById.size, WHOLE_FACTOR * (performance.now() - begun));
+  if (!gone) nextFullReadAt = performance.now() + Math.max(MIN_FULL_READ_INTERVAL, flowsById.size, FULL_READ_FACTOR * (performance.now() - startedAt));
   const flows = [...flowsById.values()];
   if (gone) flows.sort((one, other) => (one.id < other.id ? -1 : 1));
   Object.assign(cluster, { flowsById, flows });
 }
 
-/** The words by which a flow is found. */
-function wordsOf(flow) {
+/** The `is=` search term for each flag. */
+const FLAG_TERMS = { needs_you: "needs_attention", notable: "warning" };
+
+/** Returns the text that search terms are matched against for a flow. */
+function searchText(flow) {
   const labels = Object.entries(flow.labels).map(([key, value]) => `${key}=${searchable(value)}`);
-  const facts = [`is=${flow.condition}`, `state=${flow.state}`, `node=${flow.node ?? "none"}`, `reason=${flow.reason?.code ?? "none"}`];
+  const facts = [`is=${flow.condition}`, `is=${FLAG_TERMS[flow.condition] ?? "unflagged"}`, `state=${flow.state}`, `node=${flow.node ?? "none"}`, `reason=${flow.reason?.code ?? "none"}`];
   if (flow.catalog) facts.push(`catalog=${flow.catalog}`);
   return ` ${[flow.id, ...facts, ...labels].join(" ")} `.toLowerCase();
 }
 
-let whenRead = () => {};
+let onRead = () => {};
 let timer;
 let due = Infinity;
 let isReading = false;
-let isMissed = false;
+let needsAnotherRead = false;
 let endedAt = -Infinity;
-let took = 0;
+let lastReadDuration = 0;
 
 async function read() {
-  [due, isReading, isMissed] = [Infinity, true, false];
-  const begun = performance.now();
+  [due, isReading, needsAnotherRead] = [Infinity, true, false];
+  const startedAt = performance.now();
   try {
-    const [{ nodes, dead = [] }, status] = await Promise.all([ask("/v1/nodes"), ask("/v1/cluster"), readFlows()]);
+    const [{ nodes, dead = [] }, status] = await Promise.all([request("/v1/nodes"), request("/v1/cluster"), readFlows()]);
     for (const { name, labels } of dead) {
       if (!nodes.some((node) => node.name === name)) nodes.push({ name, labels, state: "gone", flows: 0, weight: 0 });
     }
-    Object.assign(cluster, { nodes: nodes.map(completeNode), status, readAt: Date.now(), trouble: null });
+    Object.assign(cluster, { nodes: nodes.map(upgradeNode), status, readAt: Date.now(), error: null });
   } catch (error) {
-    cluster.trouble = error.message;
+    cluster.error = error.message;
   }
   [isReading, endedAt] = [false, performance.now()];
-  if (!cluster.trouble) took = endedAt - begun;
-  if (!cluster.trouble) cluster.freshUntil = Date.now() + EVERY + LATE;
-  readWithin(isMissed ? 0 : EVERY);
-  whenRead();
+  if (!cluster.error) lastReadDuration = endedAt - startedAt;
+  if (!cluster.error) cluster.freshUntil = Date.now() + MAX_POLL_INTERVAL + STALE_THRESHOLD;
+  scheduleRead(needsAnotherRead ? 0 : MAX_POLL_INTERVAL);
+  onRead();
 }
 
-/** Reads after so many milliseconds at the latest, but never without a rest in between. */
-export function readWithin(milliseconds) {
-  const then = Math.max(performance.now() + milliseconds, endedAt + Math.min(EVERY, Math.max(REST, REST_FACTOR * took)));
-  isMissed ||= isReading;
+/** Schedules a poll within `milliseconds`, but no sooner than the minimum pause after the last poll. */
+export function scheduleRead(milliseconds) {
+  const then = Math.max(performance.now() + milliseconds, endedAt + Math.min(MAX_POLL_INTERVAL, Math.max(MIN_POLL_PAUSE, POLL_PAUSE_FACTOR * lastReadDuration)));
+  needsAnotherRead ||= isReading;
   if (isReading || document.hidden || then >= due) return;
   clearTimeout(timer);
   due = then;
   timer = setTimeout(read, then - performance.now());
 }
 
-/** Keeps `cluster` current while somebody looks, and calls `then` after each read. */
-export function follow(then) {
-  whenRead = then;
+/** Keeps `cluster` current while the page is visible, and calls `callback` after each poll. */
+export function startPolling(callback) {
+  onRead = callback;
   document.addEventListener("visibilitychange", () => {
     if (document.hidden) {
       clearTimeout(timer);
       due = Infinity;
     } else {
-      cluster.freshUntil = Math.max(cluster.freshUntil, Date.now() + REST);
-      readWithin(0);
+      cluster.freshUntil = Math.max(cluster.freshUntil, Date.now() + MIN_POLL_PAUSE);
+      scheduleRead(0);
     }
   });
   read();
 }
 
-/** How many of these flows are in each condition. */
-export function tally(flows) {
-  const counts = Object.fromEntries(CONDITIONS.map((condition) => [condition, 0]));
-  for (const flow of flows) counts[flow.condition]++;
-  return counts;
+/**
+ * Counts flagged flows under their flag, and all others under their state. Returns `{ key, condition, flows, query }` for
+ * each group, where `condition` is the worst in the group and `query` is the search that finds its flows. The worst group
+ * comes first, except that suspended and terminated flows come last.
+ */
+export function summarise(flows) {
+  const groups = new Map();
+  for (const flow of flows) {
+    const key = summaryKey(flow);
+    if (!groups.has(key)) {
+      const query = FLAG_TERMS[key] ? `is=${FLAG_TERMS[key]}` : `state=${key} is=unflagged`;
+      groups.set(key, { key, condition: flow.condition, flows: 0, query });
+    }
+    const group = groups.get(key);
+    group.flows++;
+    if (conditionRank(flow) < conditionRank(group)) group.condition = flow.condition;
+  }
+  const rank = (group) => (group.condition === "stopped" ? CONDITIONS.length : conditionRank(group));
+  return [...groups.values()].sort((one, other) => rank(one) - rank(other) || one.key.localeCompare(other.key));
 }
 
 export const conditionRank = (flow) => CONDITIONS.indexOf(flow.condition);

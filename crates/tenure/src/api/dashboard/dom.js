@@ -1,29 +1,29 @@
-// Building the page: text is always text, and an update leaves focus, selection and scrolling alone.
+// DOM helpers. Strings are always inserted as text, and updates preserve focus, selection and scroll position.
 
 export const byId = (id) => document.getElementById(id);
 
-const wanted = (content) => content.flat(Infinity).filter((item) => item != null && item !== false && item !== "");
+const renderable = (content) => content.flat(Infinity).filter((item) => item != null && item !== false && item !== "");
 
-/** `element("a.id", { href }, "text", child)`. Strings become text nodes; what is null or false is left out. */
+/** Creates an element: `element("a.id", { href }, "text", child)`. Strings become text nodes; null and false are skipped. */
 export function element(tagAndClasses, ...content) {
   const attributes = content[0]?.constructor === Object ? content.shift() : {};
   const [tag, ...classes] = tagAndClasses.split(".");
-  const made = document.createElement(tag);
-  if (classes.length) made.className = classes.join(" ");
+  const created = document.createElement(tag);
+  if (classes.length) created.className = classes.join(" ");
   for (const [name, value] of Object.entries(attributes)) {
-    if (name === "width") made.style.width = value; // the page's policy forbids style attributes, not this
-    else if (value != null && value !== false) made.setAttribute(name, value === true ? "" : value);
+    if (name === "width") created.style.width = value; // The content security policy forbids style attributes, but allows this.
+    else if (value != null && value !== false) created.setAttribute(name, value === true ? "" : value);
   }
-  made.append(...wanted(content));
-  return made;
+  created.append(...renderable(content));
+  return created;
 }
 
-/** Makes an element's content what it should be, and touches only what differs. */
+/** Updates the children of `parent` to match `content`, changing only the nodes that differ. */
 export function show(parent, ...content) {
-  const there = [...parent.childNodes];
-  const fresh = wanted(content);
-  fresh.forEach((child, place) => (there[place] ? update(there[place], child) : parent.append(child)));
-  there.slice(fresh.length).forEach((extra) => extra.remove());
+  const existing = [...parent.childNodes];
+  const fresh = renderable(content);
+  fresh.forEach((child, index) => (existing[index] ? update(existing[index], child) : parent.append(child)));
+  existing.slice(fresh.length).forEach((extra) => extra.remove());
 }
 
 function update(old, fresh) {
@@ -35,8 +35,8 @@ function update(old, fresh) {
   }
   if (old.nodeName !== fresh.nodeName) return void old.replaceWith(fresh);
   for (const name of old.getAttributeNames()) {
-    const openedByHand = name === "open";
-    if (!fresh.hasAttribute(name) && !openedByHand) old.removeAttribute(name);
+    const isSetByUser = name === "open";
+    if (!fresh.hasAttribute(name) && !isSetByUser) old.removeAttribute(name);
   }
   for (const name of fresh.getAttributeNames()) {
     if (name === "style") old.style.cssText = fresh.style.cssText;

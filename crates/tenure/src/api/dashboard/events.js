@@ -1,22 +1,25 @@
-// What happened, in a few lines: 147 flows that moved for one reason are one line.
+// The list of recent events. Similar events are merged, so 147 flows that moved for the same reason take one line.
 
 import { flowLink } from "./address.js";
-import { cluster, readWithin } from "./cluster.js";
+import { cluster, scheduleRead } from "./cluster.js";
 import { byId, element, show } from "./dom.js";
-import { completeEvent } from "./older.js";
-import { clock, conditionWord, count } from "./words.js";
+import { upgradeEvent } from "./compat.js";
+import { clock, count, summaryKey, summaryLabel } from "./format.js";
 
-/** An EventSource drops what nobody listens for, so every kind of the API stands here; a test compares them. */
+/**
+ * Every kind of event in the API. An EventSource drops kinds that have no listener, so a test checks that this list is
+ * complete.
+ */
 const KINDS = [
   "flow.created", "flow.removed", "flow.desired", "flow.restarted", "flow.wished", "flow.updated", "flow.assigned", "flow.closing",
   "flow.leaving", "flow.released", "flow.suspended", "flow.terminated", "flow.state",
   "node.joined", "node.gone", "node.suspected", "node.heard", "node.leaving", "node.cordoned", "node.draining", "node.uncordoned",
   "coordinator.elected", "coordinator.vacant",
 ];
-const KEPT = 5000;
-const LINES = 40;
-/** Events of the same kind and cause are one line while no more than this lies between them. */
-const TOGETHER = 60_000;
+const MAX_EVENTS = 5000;
+const MAX_LINES = 40;
+/** Events of the same kind and cause are merged into one line if they are less than this many milliseconds apart. */
+const MERGE_WINDOW = 60_000;
 
 const events = [];
 const lines = [];
@@ -24,23 +27,26 @@ let stream;
 let lastId;
 let isDrawing = false;
 
-/** One stream a page, and none while it is hidden: a browser has six connections to a host for all of its tabs. */
+/**
+ * Opens the event stream unless it is already open or the page is hidden. A browser allows only six connections to a
+ * host across all tabs, so hidden pages must not hold one.
+ */
 export function listen() {
   if (document.hidden || !cluster.status || (stream && stream.readyState !== EventSource.CLOSED)) return;
   const after = lastId ?? `${cluster.status.answered_by}:0`;
   stream = new EventSource(`/v1/events?after=${encodeURIComponent(after)}`);
-  for (const kind of KINDS) stream.addEventListener(kind, (message) => hear(completeEvent(JSON.parse(message.data))));
-  // By itself it would ask for the same events again. The next read opens another one.
+  for (const kind of KINDS) stream.addEventListener(kind, (message) => onEvent(upgradeEvent(JSON.parse(message.data))));
+  // An automatic reconnect would request the same events again, so close the stream. The next poll opens a new one.
   stream.onerror = ({ target }) => target.close();
 }
 document.addEventListener("visibilitychange", () => (document.hidden ? stream?.close() : listen()));
 
-function hear(event) {
+function onEvent(event) {
   lastId = event.id;
   events.push(event);
-  if (events.length > KEPT) events.splice(0, KEPT / 5);
+  if (events.length > MAX_EVENTS) events.splice(0, MAX_EVENTS / 5);
   addLine(event);
-  readWithin(300);
+  scheduleRead(300);
   if (isDrawing) return;
   isDrawing = true;
   requestAnimationFrame(() => {
@@ -49,42 +55,46 @@ function hear(event) {
   });
 }
 
-/** The latest events of a flow, newest first. */
+/** Returns the latest events of a flow, newest first. */
 export const eventsOf = (flow) => events.filter((event) => event.flow === flow).slice(-8).reverse();
 
-/** An event for people: what is counted together, its colour, the sentence about so many flows, and why. Null: nothing to tell. */
-function told({ kind, flow, node, detail, condition, reason, why }) {
+/**
+ * Describes an event: the key under which it is merged, its colour, a function that returns the text for a number of
+ * flows, and the cause. Returns null if the event is not shown.
+ */
+function describe({ kind, flow, node, detail, condition, reason, why }) {
   const flows = (number) => (number === 1 ? flow : count(number, "flow"));
   if (kind === "flow.assigned" && why) {
     const isNew = why.code === "new" || why.code === "resumed";
     const cause = why.code === "new" ? "first start" : why.detail;
     const [verb, colour] = isNew ? ["placed", "running"] : ["moved", "starting"];
-    return { together: `${verb} ${cause}`, colour, sentence: (number) => `${flows(number)} ${verb}`, cause };
+    return { mergeKey: `${verb} ${cause}`, colour, sentence: (number) => `${flows(number)} ${verb}`, cause };
   }
   if (kind === "flow.state") {
-    const together = `${condition} ${reason?.code}`;
-    if (condition === "running") return { together, colour: condition, sentence: (number) => `${flows(number)} ${number === 1 ? "runs" : "run"}` };
-    if (!reason || condition === "starting" || condition === "stopping") return null;
-    const doing = condition === "notable" ? conditionWord(condition) : "down";
-    return { together, colour: condition, sentence: (number) => `${flows(number)} ${doing}`, cause: reason.title };
+    if (condition !== "running" && (!reason || condition === "starting" || condition === "stopping")) return null;
+    // The event has no field for the state, but its detail is "STATE" or "STATE: REASON".
+    const key = summaryKey({ condition, state: detail.split(":")[0] });
+    const sentence = (number) => `${flows(number)} ${summaryLabel(key, number)}`;
+    return { mergeKey: `${key} ${reason?.code}`, colour: condition, sentence, cause: reason?.title };
   }
   if (kind.startsWith("node.")) {
-    return { together: `${kind} ${node}`, colour: kind === "node.gone" ? "needs_you" : "starting", sentence: () => `${node} ${kind.slice(5)}`, cause: detail };
+    const verb = kind === "node.heard" ? "recovered" : kind.slice(5);
+    return { mergeKey: `${kind} ${node}`, colour: kind === "node.gone" ? "needs_you" : "starting", sentence: () => `${node} ${verb}`, cause: detail };
   }
   if (kind.startsWith("coordinator.")) {
-    return { together: kind + node, colour: "starting", sentence: () => (node ? `${node} coordinates` : "No coordinator") };
+    return { mergeKey: kind + node, colour: "starting", sentence: () => (node ? `${node} became the coordinator` : "No coordinator") };
   }
   const verb = /^flow\.(assigned|created|removed|updated|restarted|suspended|terminated)$/.exec(kind)?.[1];
-  return verb ? { together: kind, colour: "stopped", sentence: (number) => `${flows(number)} ${verb}` } : null;
+  return verb ? { mergeKey: kind, colour: "stopped", sentence: (number) => `${flows(number)} ${verb}` } : null;
 }
 
 function addLine(event) {
-  const line = told(event);
+  const line = describe(event);
   if (!line) return;
-  const former = lines.findIndex((other) => other.together === line.together && Math.abs(event.at - other.at) < TOGETHER);
+  const former = lines.findIndex((other) => other.mergeKey === line.mergeKey && Math.abs(event.at - other.at) < MERGE_WINDOW);
   const flows = (former < 0 ? new Set() : lines.splice(former, 1)[0].flows).add(event.flow);
   lines.unshift({ ...line, flows, number: flows.size, at: event.at, flow: event.flow });
-  lines.length = Math.min(lines.length, LINES);
+  lines.length = Math.min(lines.length, MAX_LINES);
 }
 
 export function showActivity() {
@@ -93,6 +103,6 @@ export function showActivity() {
     const about = number === 1 && flow ? flowLink(flow, text) : text;
     return element(`li.${colour}`, element("time", clock(at)), element("span", about, cause && element("small", cause)));
   };
-  const list = lines.length ? element("ol", lines.map(item)) : element("p.calm", "Nothing yet.");
-  show(byId("activity"), element("h2", "What happened"), list);
+  const list = lines.length ? element("ol", lines.map(item)) : element("p.muted", "No events yet.");
+  show(byId("activity"), element("h2", "Recent events"), list);
 }

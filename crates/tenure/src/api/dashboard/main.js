@@ -1,9 +1,9 @@
-// The dashboard of Tenure. The browser runs these files as they are: no build, no framework, no other origin.
-// Whatever users wrote reaches the page as text, never as markup.
+// The entry point of the Tenure dashboard. The browser runs these files as they are, with no build step, framework or
+// external resources. User-supplied strings are always inserted as text, never as markup.
 
 import { watchActions } from "./actions.js";
-import { address, changed, elsewhere } from "./address.js";
-import { cluster, follow, tally } from "./cluster.js";
+import { address, withParams, withoutPanel } from "./address.js";
+import { cluster, startPolling, summarise } from "./cluster.js";
 import { byId } from "./dom.js";
 import { listen, showActivity } from "./events.js";
 import { showFreshness, showHeadline } from "./headline.js";
@@ -14,27 +14,27 @@ import { showProblems } from "./problems.js";
 import { search, searchFor } from "./search.js";
 
 function render() {
-  const place = address();
-  const query = place.get("q") ?? "";
+  const params = address();
+  const query = params.get("q") ?? "";
   if (document.activeElement !== byId("search")) byId("search").value = query;
   showFreshness();
   if (!cluster.readAt) return;
   searchFor(query);
-  document.body.classList.toggle("searching", search.isOn);
-  const counts = tally(cluster.flows);
-  const by = place.get("by") ?? "node";
-  const colour = COLOURS[place.get("colour")] ? place.get("colour") : "state";
-  showHeadline(counts);
+  document.body.classList.toggle("searching", search.isActive);
+  const summary = summarise(cluster.flows);
+  const by = params.get("by") ?? "node";
+  const colour = COLOURS[params.get("colour")] ? params.get("colour") : "state";
+  showHeadline(summary);
   showProblems();
-  showMapTools(counts, colour);
+  showMapTools(summary, colour);
   for (const select of byId("tools").querySelectorAll("select")) select.value = { by, colour }[select.dataset.part];
   showMap(by, colour);
   showActivity();
-  showList(place.get("sort"));
-  showPanel(place.get("flow"), place.get("node"));
+  showList(params.get("sort"));
+  showPanel(params.get("flow"), params.get("node"));
 }
 
-/** What had the focus before the panel opened gets it back. */
+/** The element that had the focus before the panel opened. It gets the focus back when the panel closes. */
 let opener;
 addEventListener("hashchange", () => {
   const [wasClosed, active] = [byId("panel").hidden, document.activeElement];
@@ -49,12 +49,12 @@ addEventListener("hashchange", () => {
 });
 
 byId("search").addEventListener("input", () => {
-  history.replaceState(null, "", changed({ q: byId("search").value }));
+  history.replaceState(null, "", withParams({ q: byId("search").value }));
   showFewer();
   render();
 });
 document.addEventListener("change", ({ target }) => {
-  if (target.dataset.part) location.hash = changed({ [target.dataset.part]: target.value });
+  if (target.dataset.part) location.hash = withParams({ [target.dataset.part]: target.value });
 });
 document.addEventListener("click", ({ target }) => {
   if (target.dataset?.more == null) return;
@@ -68,14 +68,14 @@ document.addEventListener("keydown", (event) => {
   }
   if (event.key !== "Escape" || byId("dialog").open) return;
   if (event.target === byId("search")) byId("search").blur();
-  else if (!byId("panel").hidden) location.hash = elsewhere({});
+  else if (!byId("panel").hidden) location.hash = withoutPanel({});
 });
 addEventListener("resize", render);
 
 watchMap();
 watchActions();
 setInterval(showFreshness, 1000);
-follow(() => {
+startPolling(() => {
   listen();
   render();
 });

@@ -1,47 +1,47 @@
-// The map: a cell a flow, in groups by node or by a label.
+// The map: one cell per flow, grouped by node or by a label.
 
-import { address, elsewhere, nodeLink, searchLink, searchable } from "./address.js";
-import { cluster, nodeNamed } from "./cluster.js";
+import { address, withoutPanel, nodeLink, searchLink, searchable } from "./address.js";
+import { cluster, nodeNamed, summarise } from "./cluster.js";
 import { byId, element, show } from "./dom.js";
 import { search } from "./search.js";
-import { CONDITIONS, age, conditionWord, count, number, rate } from "./words.js";
+import { age, count, number, rate, stateText, summaryLabel, summaryText } from "./format.js";
 
 const AGES = [[10_000, "< 10 s"], [60_000, "< 1 min"], [600_000, "< 10 min"], [3_600_000, "< 1 h"], [Infinity, "older"]];
 const RATES = [[0.1, "< 0.1/s"], [1, "< 1/s"], [10, "< 10/s"], [100, "< 100/s"], [Infinity, "more"]];
 const level = (steps, value) => (value == null ? "none" : `level${steps.findIndex(([below]) => value < below)}`);
 
-/** What the cells' colours can tell; each gives a flow's class. */
+/** The colour modes of the map. Each returns the CSS class for a flow's cell. */
 export const COLOURS = {
   state: (flow) => flow.condition,
   "last record": (flow) => level(AGES, flow.last_record_age_ms),
   rate: (flow) => level(RATES, flow.records_per_second),
 };
 
-/** How the map is grouped and coloured, and what the colours mean. */
-export function showMapTools(counts, colour) {
+/** Shows the legend and the controls for grouping and colouring the map. */
+export function showMapTools(summary, colour) {
   const uses = new Map();
   for (const flow of cluster.flows) for (const label of Object.keys(flow.labels)) uses.set(label, (uses.get(label) ?? 0) + 1);
-  const usual = [...uses].filter(([, times]) => times > cluster.flows.length / 2).map(([label]) => label).slice(0, 4);
+  const commonLabels = [...uses].filter(([, times]) => times > cluster.flows.length / 2).map(([label]) => label).slice(0, 4);
   const choice = (text, part, options) =>
     element("label", text, " ", element("select", { "data-part": part }, options.map((option) => element("option", option))));
   show(
     byId("tools"),
-    element("ul.legend", colour === "state" ? conditionsLegend(counts) : scaleLegend(colour === "rate" ? RATES : AGES)),
-    choice("Group", "by", ["node", ...usual]),
+    element("ul.legend", colour === "state" ? stateLegend(summary) : scaleLegend(colour === "rate" ? RATES : AGES)),
+    choice("Group", "by", ["node", ...commonLabels]),
     choice("Colour", "colour", Object.keys(COLOURS)),
   );
 }
 
-const conditionsLegend = (counts) =>
-  CONDITIONS.filter((condition) => counts[condition]).map((condition) =>
-    element("li", searchLink(`is=${condition}`, element(`i.${condition}`), element("b", number(counts[condition])), " ", conditionWord(condition, counts[condition]))),
+const stateLegend = (summary) =>
+  summary.map(({ key, condition, flows, query }) =>
+    element("li", searchLink(query, element(`i.${condition}`), element("b", number(flows)), " ", summaryLabel(key, flows))),
   );
 const scaleLegend = (steps) => [
-  ...steps.map(([, text], place) => element("li", element(`i.level${place}`), text)),
+  ...steps.map(([, text], index) => element("li", element(`i.level${index}`), text)),
   element("li", element("i.none"), "none"),
 ];
 
-/** The groups on the page, by name. They are kept, because ten thousand cells are costly to make. */
+/** The groups on the page, by name. They are reused between renders, because creating ten thousand cells is slow. */
 const drawn = new Map();
 
 export function showMap(by, colour) {
@@ -57,15 +57,15 @@ export function showMap(by, colour) {
     group.section.remove();
     drawn.delete(name);
   }
-  groups.forEach(([name, flows], place) => {
+  groups.forEach(([name, flows], index) => {
     if (!drawn.has(name)) drawn.set(name, emptyGroup());
     const group = drawn.get(name);
-    if (map.children[place] !== group.section) map.insertBefore(group.section, map.children[place] ?? null);
+    if (map.children[index] !== group.section) map.insertBefore(group.section, map.children[index] ?? null);
     showGroup(group, by, name, flows, colour);
   });
 }
 
-/** The flows of each group, in the order of their names; those without one, and empty ones, at the end. */
+/** Returns `[name, flows]` for each group, ordered by name. The unnamed group and empty groups come last. */
 function grouped(by) {
   const groups = new Map(by === "node" ? cluster.nodes.map((node) => [node.name, []]) : []);
   for (const flow of cluster.flows) {
@@ -77,7 +77,7 @@ function grouped(by) {
   return [...groups].sort((one, other) => rank(one) - rank(other) || one[0].localeCompare(other[0], "en", { numeric: true }));
 }
 
-/** The largest cells with which all groups fit into a screen. */
+/** Returns the largest cell size, and a number of columns, with which all groups fit on the screen. */
 function layout(sizes) {
   const filled = sizes.filter(Boolean);
   const width = byId("groups").clientWidth || 900;
@@ -99,7 +99,7 @@ function layout(sizes) {
 }
 
 function emptyGroup() {
-  const group = { section: element("section"), head: element("div.head"), cells: element("div.cells", { role: "listbox", tabindex: 0 }), empty: element("p.calm"), flows: [], current: -1 };
+  const group = { section: element("section"), head: element("div.head"), cells: element("div.cells", { role: "listbox", tabindex: 0 }), empty: element("p.muted"), flows: [], current: -1 };
   group.section.append(group.head, group.cells, group.empty);
   group.cells.group = group;
   return group;
@@ -107,29 +107,29 @@ function emptyGroup() {
 
 function showGroup(group, by, name, flows, colour) {
   group.flows = flows;
-  const down = flows.filter((flow) => flow.condition === "needs_you" || flow.condition === "retrying").length;
-  show(group.head, headOf(by, name, flows, down));
-  show(group.empty, flows.length === 0 && whyEmpty(nodeNamed(name)));
+  const failing = summaryText(summarise(flows.filter((flow) => flow.condition === "needs_you" || flow.condition === "retrying")));
+  show(group.head, groupHeader(by, name, flows, failing));
+  show(group.empty, flows.length === 0 && emptyNote(nodeNamed(name)));
   const { cells } = group;
-  cells.setAttribute("aria-label", `${name || "none"}: ${count(flows.length, "flow")}, ${down} down. Arrow keys move, Enter opens.`);
+  cells.setAttribute("aria-label", `${name || "none"}: ${count(flows.length, "flow")}${failing && `, ${failing}`}. Use the arrow keys to select a flow and Enter to open it.`);
   cells.hidden = flows.length === 0;
   while (cells.childElementCount < flows.length) cells.append(element("i"));
   while (cells.childElementCount > flows.length) cells.lastChild.remove();
   const open = address().get("flow");
   let cell = cells.firstElementChild;
   for (const flow of flows) {
-    const classes = COLOURS[colour](flow) + (search.finds(flow) ? "" : " dim") + (flow.id === open ? " open" : "");
+    const classes = COLOURS[colour](flow) + (search.matches(flow) ? "" : " dim") + (flow.id === open ? " open" : "");
     if (cell.className !== classes) cell.className = classes;
     cell = cell.nextElementSibling;
   }
 }
 
-function headOf(by, name, flows, down) {
+function groupHeader(by, name, flows, failing) {
   const node = by === "node" ? nodeNamed(name) : null;
   const badges = node ? [node.state !== "live" && node.state, node.cordon, load(node) > 0.98 && "full"].filter(Boolean) : [];
   return [
     element("h2", title(by, name, node), " ", element("small", number(flows.length)), badges.map((badge) => [" ", element(`em.${badge}`, badge)])),
-    down > 0 && element("b.bad", `${number(down)} down`),
+    failing && element("b.bad", failing),
     node && meter(node),
   ];
 }
@@ -140,19 +140,19 @@ function title(by, name, node) {
   return by === "node" ? searchLink("node=none", "no node") : `no ${by}`;
 }
 
-/** How full a node is, from 0; capacity is a weight, and a flow may weigh more than 1. */
+/** Returns the fraction of a node's capacity that is in use. Capacity is measured in weight, and a flow may weigh more than 1. */
 const load = (node) => (node.capacity ? node.weight / node.capacity : 0);
 export const meter = (node) =>
   node.capacity > 0 && element("div.meter", { title: `${Math.round(100 * load(node))} % full` }, element("i", { width: `${Math.min(100, 100 * load(node))}%` }));
 
-/** What an empty node waits for, if anything. */
-function whyEmpty({ name, state, cordon }) {
-  if (state !== "live") return "It left nothing behind.";
+/** Returns the note to show for a node that has no flows, if any. */
+function emptyNote({ name, state, cordon }) {
+  if (state !== "live") return "All flows moved.";
   if (cordon !== "draining") return "";
   const voters = cluster.status.raft?.voters ?? [];
   const living = voters.filter((voter) => nodeNamed(voter)?.state === "live");
   const isNeeded = voters.includes(name) && living.length - 1 <= voters.length / 2;
-  return `Empty. ${isNeeded ? "The cluster needs its vote." : "It can be stopped now."}`;
+  return `Drained. ${isNeeded ? "Keep this node running: it is needed for quorum." : "This node can be shut down now."}`;
 }
 
 function showTip(cell, flow) {
@@ -162,7 +162,7 @@ function showTip(cell, flow) {
   show(
     tip,
     element("b", flow.id),
-    element("span", element(`i.${flow.condition}`), conditionWord(flow.condition), flow.reason && `: ${flow.reason.title}`),
+    element("span", element(`i.${flow.condition}`), stateText(flow), flow.reason && `: ${flow.reason.title}`),
     flow.desired === "run" && element("span", `last record ${age(flow.last_record_age_ms)}, ${rate(flow.records_per_second)}/s`),
   );
   const { left, bottom, top } = cell.getBoundingClientRect();
@@ -176,7 +176,7 @@ function pointedAt(event) {
   return cell ? [cell, cell.parentNode.group.flows[[...cell.parentNode.children].indexOf(cell)]] : [];
 }
 
-/** Cells are looked at with the mouse, or with the arrow keys once their group has the focus. */
+/** Lets the user inspect cells with the mouse, or with the arrow keys once their group has the focus. */
 export function watchMap() {
   const map = byId("groups");
   map.addEventListener("pointermove", (event) => showTip(...pointedAt(event)));
@@ -184,7 +184,7 @@ export function watchMap() {
   map.addEventListener("focusout", () => showTip());
   map.addEventListener("click", (event) => {
     const [, flow] = pointedAt(event);
-    if (flow) location.hash = elsewhere({ flow: flow.id });
+    if (flow) location.hash = withoutPanel({ flow: flow.id });
   });
   map.addEventListener("keydown", (event) => {
     const group = event.target.closest(".cells")?.group;
@@ -194,7 +194,7 @@ export function watchMap() {
 
 function moveWithin(group, event) {
   const { cells, flows, current } = group;
-  if (event.key === "Enter" && current >= 0) location.hash = elsewhere({ flow: flows[current].id });
+  if (event.key === "Enter" && current >= 0) location.hash = withoutPanel({ flow: flows[current].id });
   const across = Math.floor(cells.clientWidth / cells.firstElementChild.offsetWidth) || 1;
   const steps = { ArrowRight: 1, ArrowLeft: -1, ArrowDown: across, ArrowUp: -across, Home: -Infinity, End: Infinity };
   if (!(event.key in steps)) return;
@@ -207,12 +207,12 @@ function moveWithin(group, event) {
     "aria-selected": "true",
     "aria-posinset": group.current + 1,
     "aria-setsize": flows.length,
-    "aria-label": [flow.id, conditionWord(flow.condition), flow.reason?.title].filter(Boolean).join(", "),
+    "aria-label": [flow.id, stateText(flow), flow.reason?.title].filter(Boolean).join(", "),
   });
   showTip(cells.children[group.current], flow);
 }
 
-/** Only the cell that the keys have reached is told to screen readers: ten thousand would be too much for them. */
+/** Exposes only the current cell to screen readers, which would be overwhelmed by ten thousand. */
 function markCurrent(cells, cell, attributes) {
   const before = byId("current");
   for (const [name, value] of Object.entries(attributes)) {

@@ -1,16 +1,19 @@
-// The search: words that a flow's id, state, reason, node or labels must have, all of them.
+// The flow search. A flow matches if every term occurs in its ID, state, reason, node or labels.
 
-export const search = { isOn: false, finds: () => true };
+export const search = { isActive: false, matches: () => true };
 
-/** Searches for that from now on. */
+/** Sets the current search query. */
 export function searchFor(text) {
-  const terms = text.toLowerCase().split(/\s+/).filter(Boolean).map(whole);
-  search.isOn = terms.length > 0;
-  search.finds = (flow) => terms.every((term) => flow.words.includes(term));
+  const terms = text.toLowerCase().split(/\s+/).filter(Boolean).map(anchor);
+  search.isActive = terms.length > 0;
+  search.matches = (flow) => terms.every((term) => flow.searchText.includes(term));
 }
 
-/** `node=n1` is never `node=n10`, since actions follow the search. `customer=` finds any value, and half an id finds it, too. */
-function whole(term) {
+/**
+ * Makes a `key=value` term match exactly, so that a bulk action on `node=n1` never affects `node=n10`. A term such as
+ * `customer=` matches any value, and a term without `=` matches any substring.
+ */
+function anchor(term) {
   if (!term.includes("=")) return term;
   return term.endsWith("=") ? ` ${term}` : ` ${term} `;
 }

@@ -1,0 +1,62 @@
+// Formats numbers, times and flow states for display.
+
+/** The values of a flow's `condition`, worst first. They determine colour and order, but are never shown as text. */
+export const CONDITIONS = ["needs_you", "retrying", "notable", "starting", "stopping", "stopped", "running"];
+
+/** The conditions that are shown as a flag on top of the flow's state. */
+export const FLAGS = { needs_you: "needs attention", notable: "warning" };
+
+/** Returns the flow's state followed by its flag, if it has one: "waiting, needs attention". */
+export const stateText = (flow) => [flow.state, FLAGS[flow.condition]].filter(Boolean).join(", ");
+
+/** Returns the key under which a summary counts a flow: its condition if that is a flag, and otherwise its state. */
+export const summaryKey = (flow) => (FLAGS[flow.condition] ? flow.condition : flow.state);
+
+/** Returns the words that follow a number of flows in a summary, as in "2 need attention" or "296 running". */
+export function summaryLabel(key, flows) {
+  if (key === "needs_you") return flows === 1 ? "needs attention" : "need attention";
+  return key === "notable" ? "with a warning" : key;
+}
+
+/** Formats the result of `summarise` as "2 need attention, 1 waiting, 296 running". */
+export const summaryText = (summary) => summary.map(({ key, flows }) => `${number(flows)} ${summaryLabel(key, flows)}`).join(", ");
+
+export const number = (value) => value.toLocaleString("en");
+export const count = (value, one, many = `${one}s`) => `${number(value)} ${value === 1 ? one : many}`;
+
+/** Formats a rate, with one decimal place if it is below 100. */
+export function rate(value) {
+  if (value == null) return "–";
+  return value >= 100 || value === 0 ? number(Math.round(value)) : value.toFixed(1);
+}
+
+export function bytes(value) {
+  if (value < 1e3) return `${Math.round(value)} B`;
+  return value < 1e6 ? `${(value / 1e3).toFixed(1)} kB` : `${(value / 1e6).toFixed(1)} MB`;
+}
+
+export function duration(milliseconds) {
+  const seconds = Math.round(milliseconds / 1000);
+  if (seconds < 90) return `${seconds} s`;
+  if (seconds < 5400) return `${Math.round(seconds / 60)} min`;
+  return seconds < 129_600 ? `${Math.round(seconds / 3600)} h` : `${Math.round(seconds / 86_400)} days`;
+}
+
+/** Formats the age of a record. Nodes report only every 5 s, so ages below 10 s are shown as "just now". */
+export function age(milliseconds) {
+  if (milliseconds == null) return "none yet";
+  return milliseconds < 10_000 ? "just now" : `${duration(milliseconds)} ago`;
+}
+
+/** Formats a time of day, with the date if it is more than 12 hours ago. */
+export function clock(at) {
+  const isRecent = Date.now() - at < 43_200_000;
+  const parts = isRecent ? { timeStyle: "medium" } : { day: "numeric", month: "short", hour: "2-digit", minute: "2-digit" };
+  return new Date(at).toLocaleString("en-GB", parts);
+}
+
+/** Returns the total record rate and byte rate of `flows`, as two strings. */
+export function throughput(flows) {
+  const total = (field) => flows.reduce((sum, flow) => sum + (flow[field] ?? 0), 0);
+  return [`${rate(total("records_per_second"))} records/s`, `${bytes(total("bytes_per_second"))}/s`];
+}
