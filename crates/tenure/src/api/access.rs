@@ -1,4 +1,4 @@
-//! Callers from other machines show a token.
+//! Authentication and authorisation: callers from other machines must present an API token.
 
 use axum::{
     extract::{ConnectInfo, Request, State},
@@ -22,13 +22,13 @@ use crate::identity::{
     access::{self, Access, AccessRole, Invalid},
 };
 
-/// What load balancers and service managers ask, who have no token.
+/// Paths that need no API token, because load balancers and service managers call them.
 const FOR_ALL: [&str; 2] = ["/healthz", "/readyz"];
-/// Browsers ask for a password then.
+/// The `WWW-Authenticate` value that makes a browser prompt for a password.
 const CHALLENGE: HeaderValue = HeaderValue::from_static("Basic realm=\"tenure: any name, and a token as password\"");
 
-/// Lets callers through who may do what they ask for. Those on this machine may, and so may any caller of a node that was
-/// told to do without protection.
+/// Middleware that rejects requests which the caller is not permitted to make. No API token is needed if the API
+/// listens only on loopback, or for plain HTTP requests to a node that is configured to accept unprotected connections.
 pub(super) async fn shown(State(settings): State<ApiSettings>, mut request: Request, next: Next) -> Response {
     let Some(identity) = settings.identity.as_deref().filter(|_| !settings.loopback_only) else {
         return next.run(request).await;
@@ -39,11 +39,12 @@ pub(super) async fn shown(State(settings): State<ApiSettings>, mut request: Requ
     }
     match may(identity, protected, &request) {
         Ok(access) => {
-            // Ads, questions and records come without a pause, and change no setting.
+            // Do not log advertisements, director syncs and ingested records: they arrive constantly and change no
+            // setting.
             let is_routine = [SYNC, ADS, INLETS].iter().any(|path| request.uri().path().starts_with(path));
             if changes(request.method()) && !is_routine {
                 let (method, path) = (request.method(), request.uri().path());
-                info!(caller = %access.name, %method, path, "a change is asked for");
+                info!(caller = %access.name, %method, path, "received a request to make a change");
             }
             request.extensions_mut().insert(access);
             next.run(request).await
@@ -61,22 +62,23 @@ pub(super) async fn shown(State(settings): State<ApiSettings>, mut request: Requ
 
 fn may(identity: &Identity, protected: bool, request: &Request) -> Result<Access, Problem> {
     if !protected {
-        let detail = "this API speaks HTTPS beyond its own machine, but for /healthz and /readyz";
-        return Err(Problem::new(StatusCode::BAD_REQUEST, "https_required", detail).hint("call it as https://"));
+        let detail = "this API requires HTTPS when it listens beyond loopback, except for /healthz and /readyz";
+        return Err(Problem::new(StatusCode::BAD_REQUEST, "https_required", detail).hint("use an https:// URL"));
     }
     let refused = |detail: &str| {
         Problem::new(StatusCode::UNAUTHORIZED, "token_required", detail).hint(
-            "`tenure token NAME` on a node prints one; send it as `Authorization: Bearer TOKEN`, or set TENURE_TOKEN",
+            "create an API token with `tenure token NAME` on a node, then send it as `Authorization: Bearer \
+             TOKEN` or set TENURE_TOKEN",
         )
     };
-    let token = token(request.headers()).ok_or_else(|| refused("the call has no token"))?;
+    let token = token(request.headers()).ok_or_else(|| refused("the request has no API token"))?;
     let access = Access::check(&token, &identity.now().secrets, &access::day(0)).map_err(|invalid| match invalid {
-        Invalid::Malformed => refused("what the call has for a token is none"),
-        Invalid::Foreign => refused("the token was not made with this cluster's secret"),
-        Invalid::Over(day) => refused(&format!("the token counted until {day}")),
+        Invalid::Malformed => refused("the API token is malformed"),
+        Invalid::Foreign => refused("the API token was not signed with this cluster's secret"),
+        Invalid::Over(day) => refused(&format!("the API token has expired; it was valid until {day}")),
     })?;
     if access.role == AccessRole::Read && changes(request.method()) {
-        let detail = format!("the token {} may look, and change nothing", access.name);
+        let detail = format!("the API token {} is read-only and cannot make changes", access.name);
         return Err(Problem::new(StatusCode::FORBIDDEN, "read_only_token", detail));
     }
     let path = request.uri().path();
@@ -88,12 +90,12 @@ fn may(identity: &Identity, protected: bool, request: &Request) -> Result<Access
         return Err(Problem::wrong_token(&access.name, path));
     }
     if identity.reminder.is_due(&access) {
-        warn!(caller = %access.name, until = %access.until, "a token ends soon; `tenure token` makes another");
+        warn!(caller = %access.name, until = %access.until, "an API token expires soon; create a new one with `tenure token`");
     }
     Ok(access)
 }
 
-/// As programs send it, or as the password that a browser asked for.
+/// Extracts the API token from a `Bearer` header, or from the password of the `Basic` header that a browser sends.
 fn token(headers: &HeaderMap) -> Option<String> {
     let (scheme, said) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
     if scheme.eq_ignore_ascii_case("bearer") {

@@ -1,8 +1,8 @@
-//! The one boundary of the API: what it may ask, and what it may change. It knows no engine and
-//! nothing of the runtime; an implementation of [`Backend`] knows both.
+//! The only boundary between the API and the rest of the node: everything that the API can read or change. The API does
+//! not depend on a store engine or on the runtime; an implementation of [`Backend`] depends on both.
 //!
-//! Reading never waits: [`Backend::read_model`] is this node's own. Changing commits to the store, and returns only when
-//! the read model has reached that commit, so that a client that changed something reads it back.
+//! Reads never wait, because [`Backend::read_model`] is local to this node. A change commits to the store and returns
+//! only once the read model has reached that commit, so a client always reads its own writes.
 
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
@@ -26,80 +26,83 @@ use tokio::sync::watch;
 use super::{backup::BackupBackend, condition::IfMatch, readiness::NodeHealth, views::DirectorsView};
 use crate::{identity::Identity, read_model::ReadModel};
 
-/// What the API needs of a server.
+/// The operations that the API needs from a server.
 pub trait Backend: Send + Sync + 'static {
-    /// The node that answers.
+    /// Returns the name of this node.
     fn me(&self) -> &NodeName;
 
-    /// The clock that statuses are dated by.
+    /// Returns the current time on the clock that timestamps status reports.
     fn now(&self) -> Moment;
 
-    /// What it knows of the cluster. The API waits on its revisions for a stop to be reached.
+    /// Returns this node's view of the cluster. The API watches its revisions to wait for a stop to complete.
     fn read_model(&self) -> &ReadModel;
 
-    /// Creates or replaces flows, one outcome per spec and in their order. Each flow is a commit
-    /// of its own or shares one; either way a flow's outcome is its own. An unchanged document
-    /// writes nothing. A flow that is there keeps its desired state.
+    /// Creates or replaces flows, and returns one outcome per spec, in the same order. Flows may share a commit, but
+    /// each succeeds or fails independently. An unchanged document writes nothing. An existing flow keeps its desired
+    /// state.
     ///
-    /// `only_if` applies to each of them.
+    /// The precondition `only_if` applies to each flow separately.
     fn apply(&self, specs: Vec<Spec>, only_if: IfMatch) -> BoxFuture<'_, Vec<ApplyOutcome>>;
 
-    /// Changes what is wanted of a flow. Returns the revision of the flow record afterwards; a
-    /// change that changes nothing returns the one it has.
+    /// Applies `change` to a flow. Returns the revision of the flow record afterwards, which is its current revision if
+    /// the change had no effect.
     fn change(&self, flow: FlowId, change: FlowChange, only_if: IfMatch) -> BoxFuture<'_, Result<Revision, Refusal>>;
 
-    /// Says what an operator thinks of a node; `None` is uncordon. Returns the revision.
+    /// Sets a node's cordon, or uncordons the node if `cordon` is `None`. Returns the revision of the change.
     fn cordon(&self, node: NodeName, cordon: Option<Cordon>) -> BoxFuture<'_, Result<Revision, Refusal>>;
 
-    /// The state of the store and of the office.
+    /// Returns the status of the store and of the coordinator leadership.
     fn cluster(&self) -> BoxFuture<'_, ClusterStatus>;
 
-    /// Removes a server that is gone for good from the consensus group, so that it no longer counts
-    /// for the quorum. One without that name, or an engine without a group, is refused.
+    /// Removes a permanently lost server from the Raft group, so that it no longer counts towards the quorum. Fails if
+    /// there is no such member, or if the store engine does not use Raft.
     fn remove_member(&self, name: NodeName) -> BoxFuture<'_, Result<(), Refusal>>;
 
-    /// What the planner would do now, changing nothing.
+    /// Returns the moves that the planner would make now, without changing anything.
     fn plan(&self) -> BoxFuture<'_, Result<PlanPreview, Refusal>>;
 
-    /// Succeeds when this node has a session, a complete cluster state, and any vote that it is due.
+    /// Succeeds when this node has a session and a complete cluster state, and has become a Raft voter if it is meant
+    /// to be one.
     fn ready(&self) -> Result<(), String>;
 
-    /// The node's own counters.
+    /// Returns the registry of this node's own metrics.
     fn registry(&self) -> &Registry;
 
-    /// What has to do with the cluster's keys; a backend without any refuses.
+    /// Returns the catalog operations, which need the cluster's sealing keys. Fails if this backend has no keys.
     fn catalogs(&self) -> Result<&dyn CatalogBackend, Refusal> {
-        Err(Refusal::NotNow("this server keeps no catalogs".to_owned()))
+        Err(Refusal::NotNow("this server does not support catalogs".to_owned()))
     }
 
-    /// Export and import; a backend without a store refuses.
+    /// Returns the export and import operations. Fails if this backend has no store.
     fn backups(&self) -> Result<&dyn BackupBackend, Refusal> {
         Err(Refusal::NotNow("this server has no store to export or import".to_owned()))
     }
 }
 
-/// What the API needs of a server for catalogs and sealed secrets.
+/// The operations that the API needs from a server for catalogs and sealed secrets.
 pub trait CatalogBackend: Send + Sync {
     /// Creates or replaces a catalog. Returns the revision of its record.
     fn apply_catalog(&self, document: CatalogDocument) -> BoxFuture<'_, Result<(ApplyEffect, Revision), Refusal>>;
 
-    /// Reads a catalog's list here, changing nothing.
+    /// Reads a catalog's list on this server and previews the result, without changing anything.
     fn check_catalog(&self, document: CatalogDocument) -> BoxFuture<'_, Result<CatalogPreview, Refusal>>;
 
-    /// Says something about a catalog that is there. Returns the revision.
+    /// Applies `change` to an existing catalog. Returns the revision of the change.
     fn change_catalog(&self, name: CatalogName, change: CatalogChange) -> BoxFuture<'_, Result<Revision, Refusal>>;
 
-    /// Seals these flows as an apply would, so that a dry run can compare them. Without the keys they stay as they are.
+    /// Seals the secrets of these flows as an apply would, so that a dry run can compare them with the stored flows. If
+    /// the keys are unavailable, the specs are left unchanged.
     fn seal_for_comparing<'a>(&'a self, specs: &'a mut [Spec]) -> BoxFuture<'a, ()>;
 
-    /// Makes a new key, and seals every record with it. Returns how many there were. With `force`, keys that no secret
-    /// of this node opens are given up.
+    /// Generates a new sealing key and seals every record with it. Returns the number of records. With `force`, keys
+    /// that none of this node's secrets can decrypt are discarded.
     fn rekey(&self, force: bool) -> BoxFuture<'_, Result<usize, Refusal>>;
 }
 
-/// What the data plane needs of a server.
+/// The operations that the dataspace data plane needs from a server.
 pub trait TransferBackend: Backend {
-    /// Carries out a control plane's call about the transfer with that flow. A stop is waited for so long.
+    /// Executes a control plane's request for the transfer that runs as `flow`. If the request stops the transfer,
+    /// waits up to `stop_timeout` for the stop to be confirmed.
     fn signal(
         &self,
         flow: FlowId,
@@ -108,109 +111,110 @@ pub trait TransferBackend: Backend {
     ) -> BoxFuture<'_, Result<Signaled, NotSignaled>>;
 }
 
-/// The answer to such a call.
+/// The result of a successful control plane request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Signaled {
-    /// The state that it has led to.
+    /// The state of the transfer after the request.
     pub state: TransferState,
     /// The transfer's profile.
     pub profile: String,
-    /// With what a consumer's data is sent, where the call asks for its address.
+    /// The token with which data must be sent to a consumer. Set only if the response must include the consumer's data
+    /// address.
     pub token: Option<String>,
 }
 
-/// Why there is none.
+/// The reason why a control plane request failed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum NotSignaled {
-    /// By the rules.
+    /// The transfer state rules do not allow the request.
     Denied(Denial),
-    /// By the cluster, and a repeat would not help.
+    /// The cluster rejected the request, and a retry would not help.
     Refused(Refusal),
-    /// The stop is written, and not true yet.
+    /// The stop is committed to the store but not yet confirmed.
     StopPending,
-    /// The store does not answer; a repeat finds out what became of it.
+    /// The store is not responding. Retrying the request reveals whether it took effect.
     Unavailable,
 }
 
-/// What people say about a catalog.
+/// An operator's request concerning a catalog.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CatalogChange {
     /// Read the list now.
     Read,
-    /// Go on with what is held, if it is exactly this.
+    /// Approve the held removals or failed wave that has exactly this digest.
     Approve(ListDigest),
-    /// Remove it.
+    /// Remove the catalog.
     Remove {
-        /// Else they stay, as nobody's.
+        /// Whether to remove the catalog's flows too. Otherwise they keep running, unmanaged.
         with_flows: bool,
     },
 }
 
-/// What applying a catalog would do.
+/// A preview of the changes that applying a catalog would make.
 #[derive(Debug)]
 pub struct CatalogPreview {
-    /// To its record.
+    /// The effect on the catalog's own record.
     pub effect: ApplyEffect,
-    /// To flows.
+    /// The effect on flows.
     pub survey: Survey,
     /// The first flows, without their secrets.
     pub samples: Vec<Document>,
 }
 
-/// A change to what is wanted of a flow.
+/// An operator's request to change a flow's desired state or placement.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum FlowChange {
-    /// Desired: suspended. A terminated flow is refused.
+    /// Set the desired state to suspended. Fails for a terminated flow.
     Suspend {
-        /// Do not insist on a sink that does not answer.
+        /// Stop the flow even if its sink does not confirm the stop.
         force: bool,
     },
-    /// Desired: run.
+    /// Set the desired state to running.
     Resume,
-    /// Desired: terminated.
+    /// Set the desired state to terminated.
     Terminate {
-        /// Do not insist on a sink that does not answer.
+        /// Stop the flow even if its sink does not confirm the stop.
         force: bool,
     },
-    /// Start anew under the next attempt; a flow that does not want to run is refused.
+    /// Restart the flow under the next attempt number. Fails unless the desired state is running.
     Restart {
-        /// Forget the position: the feed is read from its start.
+        /// Discard the position, so that the feed is read from its start.
         from_start: bool,
     },
-    /// Move to a node; one that cannot have it is refused with the reason.
+    /// Move the flow to another node. Fails with the reason if that node cannot take the flow.
     Move {
-        /// The node that is asked for.
+        /// The target node.
         to: NodeName,
     },
-    /// Desired: terminated, and the record goes when it has.
+    /// Terminate the flow, and delete its record once it has stopped.
     Forget {
-        /// Do not insist on a sink that does not answer.
+        /// Stop the flow even if its sink does not confirm the stop.
         force: bool,
     },
 }
 
-/// What became of one applied flow.
+/// The outcome of applying one flow.
 #[derive(Clone, PartialEq, Debug)]
 pub struct ApplyOutcome {
-    /// Which flow.
+    /// The flow's ID.
     pub flow: FlowId,
-    /// What became of it, with the revision of its record.
+    /// The effect of the apply and the revision of the flow record, or the error.
     pub result: Result<(ApplyEffect, Revision), Refusal>,
 }
 
-/// What an apply did.
+/// The effect of applying a document.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ApplyEffect {
-    /// There was no such flow.
+    /// The flow or catalog did not exist and was created.
     Created,
-    /// Its document was replaced.
+    /// The stored document was replaced.
     Updated,
-    /// It was the same already.
+    /// The stored document was already identical.
     Unchanged,
 }
 
 impl ApplyEffect {
-    /// As it appears in the API.
+    /// Returns the name that the API uses for this effect.
     pub fn as_str(self) -> &'static str {
         match self {
             ApplyEffect::Created => "created",
@@ -220,38 +224,38 @@ impl ApplyEffect {
     }
 }
 
-/// Why a call was refused. Each says by itself whether something was changed.
+/// The reason why a backend request failed. Each variant states whether anything was changed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Refusal {
     /// There is no such flow, node or member. Nothing was changed.
     NotFound {
-        /// `flow`, `node`, `member` or `catalog`.
+        /// The kind of object: `flow`, `node`, `member` or `catalog`.
         what: &'static str,
-        /// Its name.
+        /// The name that was requested.
         name: String,
     },
-    /// The record is at a revision that the call was not meant for. Nothing was changed.
+    /// The record's revision does not satisfy the request's precondition. Nothing was changed.
     Stale {
-        /// The revision it has.
+        /// The record's current revision.
         now: Revision,
     },
-    /// Something else changed the record at the same moment. Nothing was changed.
+    /// The record was modified concurrently. Nothing was changed.
     Raced,
-    /// A live node cannot read the document. Nothing was changed.
+    /// A live node runs an older release that cannot read the document. Nothing was changed.
     OlderNode(Unread),
-    /// The flow belongs to that catalog. Nothing was changed.
+    /// The flow is managed by this catalog. Nothing was changed.
     Owned(CatalogName),
-    /// The flow, or its id, belongs to a control plane. Nothing was changed.
+    /// The flow, or its ID, belongs to a dataspace control plane. Nothing was changed.
     Transfer,
-    /// The source of a catalog gave no whole list. Nothing was changed.
+    /// A catalog's source did not return a complete list. Nothing was changed.
     Unreadable(String),
-    /// The flow's or cluster's state does not allow it. Nothing was changed.
+    /// The current state of the flow or cluster does not allow the request. Nothing was changed.
     NotNow(String),
-    /// It can never be right. Nothing was changed.
+    /// The request is invalid in any state. Nothing was changed.
     Invalid(String),
-    /// The store cannot take writes now. Nothing was changed.
+    /// The store cannot accept writes at the moment. Nothing was changed.
     Unavailable(String),
-    /// The answer was lost: it may or may not have happened.
+    /// The store's response was lost, so the change may or may not have been committed.
     Unknown(String),
 }
 
@@ -259,122 +263,128 @@ impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Refusal::NotFound { what, name } => write!(f, "there is no {what} {name:?}"),
-            Refusal::Stale { now: Revision(0) } => f.write_str("there is no such record, and the call asks for one"),
-            Refusal::Stale { now } => write!(f, "the record is at revision {}, which the call rules out", now.0),
-            Refusal::Raced => f.write_str("something else changed the record at the same moment"),
-            Refusal::OlderNode(unread) => write!(f, "{unread}"),
-            Refusal::Owned(catalog) => write!(f, "it belongs to the catalog {catalog}; change or remove its row there"),
-            Refusal::Transfer => {
-                f.write_str("flows named dps.* are transfers, which their control plane starts and ends")
+            Refusal::Stale { now: Revision(0) } => {
+                f.write_str("the request's precondition requires an existing record, but there is none")
             }
-            Refusal::Unreadable(why) => write!(f, "the list cannot be read: {why}"),
+            Refusal::Stale { now } => {
+                write!(f, "the record is at revision {}, which does not satisfy the request's precondition", now.0)
+            }
+            Refusal::Raced => f.write_str("the record was modified concurrently by another request"),
+            Refusal::OlderNode(unread) => write!(f, "{unread}"),
+            Refusal::Owned(catalog) => {
+                write!(f, "the flow belongs to the catalog {catalog}; change or remove its row in the catalog instead")
+            }
+            Refusal::Transfer => f.write_str(
+                "flows named dps.* are dataspace transfers, which only their control plane can start and stop",
+            ),
+            Refusal::Unreadable(why) => write!(f, "cannot read the catalog's list: {why}"),
             Refusal::NotNow(why) | Refusal::Invalid(why) => f.write_str(why),
-            Refusal::Unavailable(why) => write!(f, "the cluster takes no writes now: {why}"),
-            Refusal::Unknown(why) => write!(f, "the answer of the store was lost: {why}"),
+            Refusal::Unavailable(why) => write!(f, "the cluster cannot accept writes at the moment: {why}"),
+            Refusal::Unknown(why) => write!(f, "the store's response was lost: {why}"),
         }
     }
 }
 
-/// The state of the store and of the office.
+/// The status of the store and of the coordinator leadership.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ClusterStatus {
-    /// `embedded`, `memory`, or the kind of database.
+    /// The store engine: `embedded`, `memory`, or the kind of database.
     pub engine: &'static str,
-    /// The cluster's random name.
+    /// The cluster's randomly generated ID.
     pub id: String,
     /// See [`tenure_core::token::Token::lineage`].
     pub lineage: u64,
-    /// Only for an engine that replicates itself.
+    /// The status of the Raft group. Set only for the embedded engine.
     pub raft: Option<Raft>,
-    /// Only for an engine that writes into a database.
+    /// The status of the database. Set only for an engine that keeps the store in a database.
     pub database: Option<DatabaseStatus>,
     /// The latest revision this node knows of.
     pub revision: Revision,
-    /// True if a write would be taken now, as far as this node knows.
+    /// Whether the store would accept a write now, as far as this node knows.
     pub quorum: bool,
 }
 
-/// The database that holds the store, as the node that answers sees it.
+/// The status of the database that holds the store, as seen by this node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DatabaseStatus {
-    /// Where it is, for people.
+    /// The location of the database, in human-readable form.
     pub place: String,
-    /// How long its last answer took.
+    /// The latency of the last request to the database.
     pub answers_in: Duration,
-    /// Its last error, while requests fail.
+    /// The last error from the database, for as long as requests keep failing.
     pub error: Option<String>,
-    /// The servers that write there.
+    /// The servers that write to the database.
     pub servers: Vec<String>,
 }
 
-/// The consensus group of the embedded engine. A member without a known name is shown by its
-/// address.
+/// The status of the embedded engine's Raft group. A member whose name is unknown is listed by its address.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Raft {
-    /// Who leads it, as far as this node knows.
+    /// The Raft leader, as far as this node knows.
     pub leader: Option<String>,
-    /// The consensus term.
+    /// The current Raft term.
     pub term: u64,
-    /// Who votes.
+    /// The voting members.
     pub voters: Vec<String>,
-    /// Who only listens.
+    /// The members that replicate the log but do not vote.
     pub learners: Vec<String>,
     /// The members that cannot be reached, by name, each with its address and the error.
     pub unreachable: BTreeMap<String, String>,
-    /// The addresses behind `--join` that reject this node, each with the error.
+    /// The `--join` addresses that reject this node, each with the error.
     pub rejecting: BTreeMap<String, String>,
-    /// The addresses behind `--join` that belong to another cluster.
+    /// The `--join` addresses that belong to another cluster.
     pub other_clusters: Vec<String>,
 }
 
 impl Raft {
-    /// True if it votes or listens.
+    /// Returns whether `name` is a voter or a learner.
     pub fn has(&self, name: &NodeName) -> bool {
         self.voters.iter().chain(&self.learners).any(|member| member == name.as_str())
     }
 }
 
-/// What the planner would do now.
+/// The moves that the planner would make now.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct PlanPreview {
-    /// As of when.
+    /// The store revision that the plan is based on.
     pub revision: Revision,
-    /// What it would move: first what there is room for, then what waits for room.
+    /// The planned moves. Those that can start now come first, followed by those that wait for capacity.
     pub moves: Vec<PlannedMove>,
-    /// What it cannot place, and why.
+    /// The flows that cannot be placed, each with the reason.
     pub unplaced: Vec<(FlowId, Reason)>,
 }
 
 /// One move of a plan.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PlannedMove {
-    /// Which flow.
+    /// The flow to move.
     pub flow: FlowId,
-    /// Where it is; none if it has no holder.
+    /// The flow's current holder, if it has one.
     pub from: Option<NodeName>,
-    /// Where it would go; none if it would only be released or stopped.
+    /// The target node, or `None` if the flow would only be released or stopped.
     pub to: Option<NodeName>,
-    /// Why, for people, such as `balance, n1 had more`.
+    /// A human-readable explanation of the move, for example that it evens out the load.
     pub why: String,
-    /// It waits for room, until others have left. Of flows that wait for each other, the coordinator lets one go all
-    /// the same.
+    /// Whether the move must wait for other flows to leave the target node. If full nodes are waiting for each other,
+    /// the coordinator starts one of the moves anyway.
     pub waits_for_room: bool,
 }
 
-/// What the API is told at start.
+/// The settings and shared handles that the API is started with.
 #[derive(Clone, Debug)]
 pub struct ApiSettings {
-    /// How long suspend, terminate and delete wait for the flow to have stopped: 2 x TTL.
+    /// Maximum time that suspend, terminate and delete wait for the flow to stop: twice the session TTL.
     pub stop_within: Duration,
-    /// The addresses it is bound to is a loopback one: only requests that name a loopback host
-    /// are answered, so that no web page can reach it by a name of its own.
+    /// Whether the API is bound to a loopback address. If so, it serves only requests whose `Host` is a loopback host,
+    /// so that a web page cannot reach it through DNS rebinding.
     pub loopback_only: bool,
-    /// The cluster's secret, if it has one: beyond loopback callers show a token that was signed with it.
+    /// The identity derived from the cluster secret, if there is one. Unless the API is bound to loopback, callers must
+    /// present an API token signed with that secret.
     pub identity: Option<Arc<Identity>>,
     /// The directors that a node advertises to.
     pub directors: watch::Sender<DirectorsView>,
-    /// The `ingest` flows that run here.
+    /// The `ingest` flows that run on this node.
     pub inlets: Inlets,
-    /// What decides about readiness, apart from the session.
+    /// The inputs to the readiness check, other than the session.
     pub health: NodeHealth,
 }

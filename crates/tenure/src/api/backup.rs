@@ -1,4 +1,4 @@
-//! Export and import of a cluster's flows and catalogs, and the acknowledgement of a loss.
+//! Routes to export and import a cluster's flows and catalogs, and to acknowledge that the store lost data.
 
 use axum::{
     Json,
@@ -18,20 +18,20 @@ use super::{
     views::{AcknowledgedView, ExportHeader, ExportView, ImportRequest, ImportView},
 };
 
-/// What the API needs of a server for backups.
+/// The operations that the API needs from a server for backups.
 pub trait BackupBackend: Send + Sync {
     /// Reads all flows and catalogs at one revision.
     fn export(&self) -> BoxFuture<'_, Result<ExportView, Refusal>>;
 
-    /// Creates the records that do not exist yet. It can be repeated after any error.
+    /// Creates the records that do not exist yet. Safe to retry after any error.
     fn import(&self, request: ImportRequest) -> BoxFuture<'_, Result<ImportView, Refusal>>;
 
-    /// Clears the record of a loss. Returns false if there was none.
+    /// Clears the record of a data loss in the store. Returns false if there was no such record.
     fn acknowledge_loss(&self) -> BoxFuture<'_, Result<bool, Refusal>>;
 }
 
-/// Exports all flows and catalogs at one revision, with their secrets sealed. It changes nothing, but is a POST so that
-/// read-only tokens cannot use it.
+/// Exports all flows and catalogs at one revision, with their secrets sealed (encrypted). The request changes nothing,
+/// but is a POST so that read-only API tokens cannot use it.
 #[utoipa::path(post, path = "/v1/cluster/export", tag = "cluster", operation_id = "export_cluster",
     responses((status = 200, body = ExportView), (status = 409, body = ProblemView), (status = 503, body = ProblemView)))]
 pub(super) async fn export(State(app): State<Shared>) -> Result<Response, Problem> {
@@ -41,8 +41,8 @@ pub(super) async fn export(State(app): State<Shared>) -> Result<Response, Proble
     response.await.map_err(|error| Problem::unavailable(format!("cannot encode the export: {error}")))
 }
 
-/// Imports an export. One above the body limit is sent in parts: first the catalogs, then the flows, and last the syncs.
-/// Existing records are never replaced.
+/// Imports flows and catalogs from an export. Existing records are never replaced. Send an export that exceeds the body
+/// size limit in parts: first `catalogs`, then `flows`, and finally `syncs`.
 #[utoipa::path(post, path = "/v1/cluster/import", tag = "cluster", operation_id = "import_cluster", request_body = ImportRequest,
     responses((status = 200, body = ImportView), (status = 409, body = ProblemView), (status = 422, body = ProblemView),
         (status = 503, body = ProblemView)))]
@@ -68,7 +68,7 @@ pub(super) async fn import(State(app): State<Shared>, body: Body) -> Result<Json
     Ok(Json(app.backend.backups()?.import(request).await.map_err(problem)?))
 }
 
-/// Clears the complaint that the store has lost flows or catalogs.
+/// Acknowledges that the store lost flows or catalogs, which clears that problem from the cluster status.
 #[utoipa::path(delete, path = "/v1/cluster/loss", tag = "cluster", operation_id = "acknowledge_loss",
     responses((status = 200, body = AcknowledgedView), (status = 503, body = ProblemView)))]
 pub(super) async fn acknowledge(State(app): State<Shared>) -> Result<Json<AcknowledgedView>, Problem> {

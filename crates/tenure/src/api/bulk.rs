@@ -1,5 +1,5 @@
-//! Applying many flows in one call. NDJSON is read line by line and applied in chunks while it
-//! still arrives; a JSON array has to be whole before its first flow is known to be one.
+//! Applies many flows in one request. NDJSON is read line by line and applied in chunks while the body is still
+//! arriving. A JSON array must be received completely before any of its flows is applied.
 
 use std::collections::HashSet;
 
@@ -28,13 +28,14 @@ use super::{
 };
 use crate::documents::{self, MAX_DOCUMENTS};
 
-/// How many flows are handed to the backend at a time.
+/// Maximum number of flows passed to the backend at a time.
 const CHUNK: usize = 512;
-/// The longest line: a document as long as allowed, with room for white space.
+/// Maximum length of an NDJSON line in bytes: the largest allowed document, plus room for white space.
 const LINE_MAX: usize = 2 * DOCUMENT_MAX;
-/// Flows are handed over sooner when their documents have so many bytes.
+/// A chunk is passed to the backend early once its documents total this many bytes.
 const CHUNK_BYTES: usize = 4 * 1024 * 1024;
-/// So many bad documents get an outcome, each with so many bytes of its mistakes. The rest are only counted.
+/// Maximum number of invalid documents that get their own outcome, each with up to `MAX_DETAIL_BYTES` of error text.
+/// Further invalid documents are only counted.
 const MAX_NAMED_MISTAKES: usize = 1_000;
 const MAX_DETAIL_BYTES: usize = 4 * 1024;
 
@@ -42,13 +43,13 @@ const MAX_DETAIL_BYTES: usize = 4 * 1024;
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(super) struct ApplyQuery {
-    /// Say what would be done, and change nothing.
+    /// Report what would be done, without changing anything.
     #[serde(default)]
     pub(super) dry_run: bool,
 }
 
-/// Applies many flows: a JSON array, or NDJSON (`application/x-ndjson`), up to 64 MiB. One flow
-/// that is refused does not stop the others. Flows that are there keep their desired state.
+/// Creates or replaces many flows. The body is a JSON array or NDJSON (`application/x-ndjson`) of up to 64 MiB. If one
+/// flow is rejected, the others are still applied. Existing flows keep their desired state.
 #[utoipa::path(post, path = "/v1/flows", tag = "flows", operation_id = "apply_flows", params(ApplyQuery),
     request_body(content((ref("#/components/schemas/Flows") = "application/json"), (ref("#/components/schemas/Flow") = "application/x-ndjson"))),
     responses((status = 200, body = ApplyView), (status = 413, body = ProblemView), (status = 422, body = ProblemView), (status = 503, body = ProblemView)))]
@@ -74,7 +75,7 @@ fn is_ndjson(headers: &HeaderMap) -> bool {
     ["ndjson", "jsonl", "json-lines"].iter().any(|word| kind.contains(word))
 }
 
-/// A body as it arrives, counted.
+/// A streaming request body that enforces the size limit and the read timeout.
 pub(super) struct Arrival {
     stream: BodyDataStream,
     taken: usize,
@@ -127,7 +128,7 @@ async fn whole(body: Body, work: &mut Work<'_>) -> Result<(), Problem> {
     Ok(())
 }
 
-/// Flows on their way to the backend, and what became of those before.
+/// The state of a bulk apply: the flows waiting to be passed to the backend, and the outcomes so far.
 struct Work<'a> {
     app: &'a Shared,
     dry_run: bool,
@@ -158,8 +159,8 @@ impl<'a> Work<'a> {
         }
     }
 
-    /// Takes one document's text. Outcomes keep the order of the documents, so whatever waits is
-    /// handed over before a refusal is noted.
+    /// Parses and queues one document. Outcomes must keep the order of the documents, so queued flows are flushed
+    /// before an invalid document is recorded.
     async fn take(&mut self, line: usize, text: &str) -> Result<(), Problem> {
         if text.trim().is_empty() {
             return Ok(());
@@ -169,13 +170,15 @@ impl<'a> Work<'a> {
             let detail = format!("the body has more than {MAX_DOCUMENTS} documents");
             return Err(Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "body_too_large", detail));
         }
-        // Feeds share this thread.
+        // Yield regularly, because flows run on this thread too.
         tokio::task::consume_budget().await;
         let read = match text.len() {
             ..=BODY_MAX if self.mistakes < MAX_NAMED_MISTAKES => documents::from_json("body", line, text)
                 .map_err(|mistakes| mistakes.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")),
             ..=BODY_MAX => documents::good_json(text).ok_or_else(String::new),
-            length => Err(format!("line {line}: the document is too long: {length} bytes; at most {DOCUMENT_MAX}")),
+            length => {
+                Err(format!("line {line}: the document is too long: {length} bytes; the limit is {DOCUMENT_MAX}"))
+            }
         };
         match read {
             Ok(spec) if self.seen.insert(spec.id.clone()) => {
@@ -190,7 +193,7 @@ impl<'a> Work<'a> {
                 self.refuse(
                     spec.id.as_str(),
                     "given_twice",
-                    &format!("line {line}: the id is given twice in one call"),
+                    &format!("line {line}: the flow ID appears twice in this request"),
                 )
                 .await;
             }
@@ -229,7 +232,7 @@ impl<'a> Work<'a> {
         }
     }
 
-    /// The outcomes; if nothing at all could be written, that is the outcome.
+    /// Returns the outcomes, or an error if the cluster was unavailable and no flow could be applied.
     fn verdict(self) -> Result<ApplyView, Problem> {
         match self.unavailable {
             Some(detail) if self.done.applied == 0 => Err(Problem::unavailable(detail)),
@@ -237,16 +240,16 @@ impl<'a> Work<'a> {
         }
     }
 
-    /// Says what had been applied before the call failed.
+    /// Adds to `problem` how many flows were applied before the request failed.
     fn after_all(&self, problem: Problem) -> Problem {
         match self.done.applied {
             0 => problem,
-            n => problem.changed(format!("{n} flows had been applied before; applying them again changes nothing")),
+            n => problem.changed(format!("{n} flows were applied before the error; it is safe to apply them again")),
         }
     }
 }
 
-/// The id of a document that cannot be read as a flow, if it has one.
+/// Returns the ID of a document that is not a valid flow, or its line number if it has no ID.
 fn id_of(text: &str, line: usize) -> String {
     #[derive(Deserialize)]
     struct Id {

@@ -1,4 +1,4 @@
-//! Catalogs: lists of feeds that the cluster reads by itself.
+//! Routes for catalogs: lists of feeds that the cluster reads periodically and turns into flows.
 
 use axum::{Json, body::Body, extract::State, http::StatusCode};
 use serde::Deserialize;
@@ -21,12 +21,12 @@ type Outcome = Result<Json<CatalogOutcomeView>, Problem>;
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(super) struct RemoveQuery {
-    /// Remove its flows, too.
+    /// Also remove the catalog's flows.
     #[serde(default)]
     with_flows: bool,
 }
 
-/// What a person approves.
+/// Identifies the held removals or the failed wave to approve.
 #[derive(Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Approval {
@@ -34,14 +34,14 @@ pub(super) struct Approval {
     digest: String,
 }
 
-/// All catalogs, and how they are doing.
+/// Lists all catalogs with their status.
 #[utoipa::path(get, path = "/v1/catalogs", tag = "catalogs", operation_id = "list_catalogs", responses((status = 200, body = CatalogPage)))]
 pub(super) async fn list(State(app): State<Shared>) -> Json<CatalogPage> {
     let snapshot = app.backend.read_model().snapshot();
     Json(CatalogPage { revision: snapshot.revision().0, catalogs: CatalogLine::all(&snapshot, app.backend.now()) })
 }
 
-/// One catalog, with its bad rows and what it holds.
+/// Returns one catalog, including its invalid rows and any changes that are held for approval.
 #[utoipa::path(get, path = "/v1/catalogs/{name}", tag = "catalogs", operation_id = "show_catalog", params(("name" = String, Path)),
     responses((status = 200, body = CatalogView), (status = 404, body = ProblemView)))]
 pub(super) async fn show(State(app): State<Shared>, Path(name): Path<String>) -> Result<Json<CatalogView>, Problem> {
@@ -49,7 +49,8 @@ pub(super) async fn show(State(app): State<Shared>, Path(name): Path<String>) ->
     Ok(Json(view.ok_or(Refusal::NotFound { what: "catalog", name })?))
 }
 
-/// Creates or replaces a catalog; its list is read right afterwards. A dry run reads it on the server that answers.
+/// Creates or replaces a catalog. Its list is read immediately afterwards. A dry run reads the list on the server that
+/// handles the request.
 #[utoipa::path(put, path = "/v1/catalogs/{name}", tag = "catalogs", operation_id = "put_catalog", params(("name" = String, Path), ApplyQuery),
     request_body(content = ref("#/components/schemas/Catalog")),
     responses((status = 200, body = CatalogOutcomeView), (status = 201, body = CatalogOutcomeView), (status = 409, body = ProblemView), (status = 422, body = ProblemView)))]
@@ -78,7 +79,7 @@ pub(super) async fn put(
     Ok((status, Json(CatalogOutcomeView { name, outcome: effect.as_str().to_owned(), revision, preview })))
 }
 
-/// Removes a catalog. Its flows stay, as nobody's, unless they are asked to go, too.
+/// Removes a catalog. Its flows keep running, unmanaged, unless `with_flows` is set.
 #[utoipa::path(delete, path = "/v1/catalogs/{name}", tag = "catalogs", operation_id = "delete_catalog", params(("name" = String, Path), RemoveQuery),
     responses((status = 200, body = CatalogOutcomeView), (status = 404, body = ProblemView)))]
 pub(super) async fn delete(
@@ -89,14 +90,15 @@ pub(super) async fn delete(
     change(&app, name, CatalogChange::Remove { with_flows }, if with_flows { "removing" } else { "removed" }).await
 }
 
-/// Has the list read now. It does not wait for that: `awaits_read` of the catalog tells.
+/// Requests an immediate read of the catalog's list. The response does not wait for the read; the catalog's
+/// `awaits_read` field is true until it has happened.
 #[utoipa::path(post, path = "/v1/catalogs/{name}/read", tag = "catalogs", operation_id = "read_catalog", params(("name" = String, Path)),
     responses((status = 200, body = CatalogOutcomeView), (status = 404, body = ProblemView)))]
 pub(super) async fn read(State(app): State<Shared>, Path(name): Path<String>) -> Outcome {
     change(&app, name, CatalogChange::Read, "asked").await
 }
 
-/// Lets held removals happen, or changes go on after a wave that failed.
+/// Approves held removals, or lets changes continue after a failed wave.
 #[utoipa::path(post, path = "/v1/catalogs/{name}/approve", tag = "catalogs", operation_id = "approve_catalog", params(("name" = String, Path)),
     request_body = Approval,
     responses((status = 200, body = CatalogOutcomeView), (status = 404, body = ProblemView), (status = 409, body = ProblemView), (status = 422, body = ProblemView)))]

@@ -1,4 +1,4 @@
-//! The cluster as a whole, and what the planner would do.
+//! Routes for the cluster's status, members, keys and placement plan.
 
 use axum::{Json, body::Body, extract::State};
 use serde::Deserialize;
@@ -13,7 +13,8 @@ use super::{
     views::{ClusterView, CompareWith, ComparisonView, MemberGoneView, PlanView, RekeyView},
 };
 
-/// The engine, its members, who has the office, the revision, the health.
+/// Returns the cluster's status: the store engine and its members, the coordinator, the current revision and the
+/// overall health.
 #[utoipa::path(get, path = "/v1/cluster", tag = "cluster", operation_id = "read_cluster", responses((status = 200, body = ClusterView)))]
 pub(super) async fn read(State(app): State<Shared>) -> Json<ClusterView> {
     Json(view(&app).await)
@@ -24,7 +25,7 @@ pub(super) async fn view(app: &Shared) -> ClusterView {
     ClusterView::of(cluster, &app.backend.read_model().snapshot(), app.backend.me(), app.backend.now())
 }
 
-/// Removes a server that is gone for good, so that it no longer counts for the quorum.
+/// Removes a permanently lost server, so that it no longer counts towards the quorum.
 #[utoipa::path(delete, path = "/v1/cluster/members/{name}", tag = "cluster", operation_id = "remove_member", params(("name" = String, Path)),
     responses((status = 200, body = MemberGoneView), (status = 404, body = ProblemView), (status = 409, body = ProblemView),
         (status = 503, body = ProblemView)))]
@@ -35,9 +36,10 @@ pub(super) async fn remove(
     let name = node_name(&name)?;
     let known = app.backend.cluster().await.raft.is_some_and(|raft| raft.has(&name));
     if known && app.backend.read_model().snapshot().records().nodes.contains_key(&name) {
-        // A server that lives would only go on asking for its place.
+        // A server that is still running would just ask to join again.
         let why = format!(
-            "{name} has a live session; stop it first (`tenure up` ends on SIGTERM), or wait for the session of one that is dead to end"
+            "{name} has a live session; stop it first (`tenure up` shuts down on SIGTERM), or, if it is \
+             already dead, wait for its session to expire"
         );
         return Err(Refusal::NotNow(why).into());
     }
@@ -45,33 +47,37 @@ pub(super) async fn remove(
     Ok(Json(MemberGoneView { name: name.to_string() }))
 }
 
-/// How keys are renewed.
+/// Options for rotating the key that seals (encrypts) secrets.
 #[derive(Default, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct RekeyOptions {
-    /// Give up keys that no secret of this server opens. What they have sealed has to be applied again.
+    /// Discard keys that none of this server's cluster secrets can decrypt. Documents whose secrets were sealed with
+    /// those keys must be applied again.
     force: bool,
 }
 
-/// Seals all secrets under a new key, which only the present `TENURE_SECRET` opens. No flow restarts.
+/// Seals (encrypts) all stored secrets with a new key that only the current `TENURE_SECRET` can decrypt. No flow is
+/// restarted.
 #[utoipa::path(post, path = "/v1/cluster/rekey", tag = "cluster", operation_id = "rekey", request_body = Option<RekeyOptions>,
     responses((status = 200, body = RekeyView), (status = 409, body = ProblemView), (status = 503, body = ProblemView)))]
 pub(super) async fn rekey(State(app): State<Shared>, body: Body) -> Result<Json<RekeyView>, Problem> {
     let RekeyOptions { force } = request::options(body).await?;
-    let partly =
-        |refusal| Problem::from(refusal).changed("some records may be sealed anew; calling again does no harm");
+    let partly = |refusal| {
+        Problem::from(refusal)
+            .changed("some records may already be sealed with the new key; it is safe to repeat the request")
+    };
     Ok(Json(RekeyView { records: app.backend.catalogs()?.rekey(force).await.map_err(partly)? }))
 }
 
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(super) struct PlanQuery {
-    /// Also say what that would make of the same flows and nodes.
+    /// Also report how this other placement strategy would distribute the same flows over the same nodes.
     #[param(inline)]
     compare: Option<CompareWith>,
 }
 
-/// What the planner would do now, with reasons, changing nothing.
+/// Returns the moves that the planner would make now, with reasons. Nothing is changed.
 #[utoipa::path(get, path = "/v1/plan", tag = "cluster", operation_id = "read_plan", params(PlanQuery),
     responses((status = 200, body = PlanView), (status = 503, body = ProblemView)))]
 pub(super) async fn plan(

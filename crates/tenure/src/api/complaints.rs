@@ -1,4 +1,4 @@
-//! What `tenure cluster status` reports as wrong.
+//! The problems that `tenure cluster status` reports.
 
 use std::collections::BTreeMap;
 
@@ -10,10 +10,10 @@ use super::{
 };
 use crate::identity::certificates;
 
-/// So many nodes are named for one kind of problem.
+/// Maximum number of nodes listed for one kind of problem.
 const MAX_NAMED_NODES: usize = 5;
 
-/// The problems that should hold up a deployment.
+/// Returns the problems that should block a deployment.
 pub(super) fn failures(
     cluster: &ClusterStatus,
     records: &ClusterState,
@@ -22,24 +22,24 @@ pub(super) fn failures(
 ) -> Vec<String> {
     let mut all = if cluster.quorum { Vec::new() } else { without_quorum(cluster) };
     if !has_coordinator {
-        all.push("no coordinator: flows of lost nodes are not placed until one is elected".to_owned());
+        all.push("no coordinator: the flows of lost nodes cannot be reassigned until one is elected".to_owned());
     }
     if let Some(raft) = &cluster.raft {
         all.extend(gone_voters(raft, cluster.quorum, records, me));
-        // A learner without a session has been replaced, and is forgotten after an hour.
+        // A learner without a session has been replaced and is removed after an hour, so it is not a problem.
         let matters = |name: &String| raft.voters.contains(name) || records.nodes.keys().any(|it| it.as_str() == name);
         let unreachable = raft.unreachable.iter().filter(|(name, _)| matters(name));
         all.extend(unreachable.map(|(name, why)| format!("cannot reach {name} at {why}")));
     }
 
-    // This node's own record is out of date while the store takes no writes.
+    // This node's stored record is out of date while the store accepts no writes, so use its local findings too.
     let own = cluster.raft.iter().filter_map(|raft| Some((me, raft.other_clusters.first()?)));
     let published = self_checks(records).filter_map(|(name, it)| Some((name, it.other_cluster.as_ref()?)));
     let met: BTreeMap<&NodeName, &String> = published.chain(own).collect();
     all.extend(met.first_key_value().map(|(name, address)| {
         format!(
-            "node {name} has found another cluster at {address}, behind its --join, and is not ready; compare the flows \
-             of both clusters, then stop the servers of one and delete their data"
+            "node {name} is not ready because its --join address {address} belongs to another cluster; \
+             compare the flows of both clusters, then stop the servers of one and delete their data"
         )
     }));
     let faults =
@@ -48,12 +48,13 @@ pub(super) fn failures(
     all
 }
 
-/// The problems that a person should see, but that a deployment does not make worse. `now` is in Unix seconds.
+/// Returns the problems that an operator should see, but that a deployment does not make worse. `now` is in Unix
+/// seconds.
 pub(super) fn warnings(cluster: &ClusterStatus, records: &ClusterState, now: u64) -> Vec<String> {
     let mut all = Vec::from_iter(records.cluster.as_ref().and_then(|it| it.value.loss).map(lost));
     let rejecting = cluster.raft.iter().flat_map(|raft| &raft.rejecting);
     all.extend(limited(
-        rejecting.map(|(address, why)| format!("{address}, behind --join, rejects this cluster: {why}")),
+        rejecting.map(|(address, why)| format!("the --join address {address} rejects this cluster: {why}")),
     ));
     all.extend(limited(self_checks(records).filter_map(|(name, it)| {
         Some(format!("node {name}: {}", certificates::expiry_warning(it.certificate_expires?, now)?))
@@ -61,7 +62,8 @@ pub(super) fn warnings(cluster: &ClusterStatus, records: &ClusterState, now: u64
     all
 }
 
-/// The voters without a session. No session ends without a quorum, so then only the network counts.
+/// Returns the voters that have no session. Sessions cannot expire without a quorum, so in that case it returns the
+/// unreachable voters instead.
 pub(super) fn dead_voters<'r>(raft: &'r Raft, quorum: bool, records: &ClusterState, me: &NodeName) -> Vec<&'r str> {
     let has_session = |voter: &str| records.nodes.keys().any(|node| node.as_str() == voter);
     let is_dead = |voter: &&str| if quorum { !has_session(voter) } else { raft.unreachable.contains_key(*voter) };
@@ -75,29 +77,32 @@ fn self_checks(records: &ClusterState) -> impl Iterator<Item = (&NodeName, &Self
 fn limited(complaints: impl Iterator<Item = String>) -> Vec<String> {
     let mut all: Vec<String> = complaints.collect();
     let rest = all.split_off(all.len().min(MAX_NAMED_NODES));
-    all.extend((!rest.is_empty()).then(|| format!("and the same for {} more", rest.len())));
+    all.extend((!rest.is_empty()).then(|| format!("the same problem affects {} more", rest.len())));
     all
 }
 
 fn without_quorum(cluster: &ClusterStatus) -> Vec<String> {
-    const EFFECT: &str = "nothing can be changed, and the flows of dead nodes cannot move";
+    const EFFECT: &str = "no changes can be made, and the flows of dead nodes cannot move";
     if let Some(database) = &cluster.database {
-        let error = database.error.as_deref().unwrap_or("it does not answer, or has just lost data");
-        return vec![format!("the store's database is unavailable: {error}; running flows go on, but {EFFECT}")];
+        let error = database.error.as_deref().unwrap_or("it is not responding, or has just lost data");
+        return vec![format!("the store's database is unavailable: {error}; running flows continue, but {EFFECT}")];
     }
     let is_majority_lost = |raft: &Raft| {
         raft.voters.iter().filter(|voter| raft.unreachable.contains_key(*voter)).count() * 2 >= raft.voters.len()
     };
     if cluster.raft.as_ref().is_some_and(|raft| raft.leader.is_none() && !is_majority_lost(raft)) {
-        return vec![format!("no leader: {EFFECT} until one is elected, which takes about a second if a quorum is up")];
+        return vec![format!(
+            "no leader: {EFFECT} until one is elected, which takes about a second if a quorum of servers is up"
+        )];
     }
     vec![
         format!("no quorum: {EFFECT} until more servers are back"),
-        "if most servers are lost for good, disks and all, start one that is left with --force-new-cluster".to_owned(),
+        "if most servers and their disks are permanently lost, start a surviving server with --force-new-cluster"
+            .to_owned(),
     ]
 }
 
-/// Says which voters are gone, and how many more the quorum can spare.
+/// Describes which voters are gone, and how many more can fail before quorum is lost.
 fn gone_voters(raft: &Raft, quorum: bool, records: &ClusterState, me: &NodeName) -> Option<String> {
     let gone = dead_voters(raft, quorum, records, me);
     let said = match gone.as_slice() {
@@ -107,15 +112,22 @@ fn gone_voters(raft: &Raft, quorum: bool, records: &ClusterState, me: &NodeName)
     };
     let voters = raft.voters.len();
     let spare = (voters - gone.len()).saturating_sub(voters / 2 + 1);
-    // Without a quorum, writes have stopped already.
-    Some(if quorum { format!("{said}; {spare} more may be lost before writes stop") } else { said })
+    // If quorum is already lost, there is no margin to report.
+    Some(match (quorum, spare) {
+        (false, _) => said,
+        (true, 0) => format!("{said}; losing one more server loses quorum (running flows would continue)"),
+        (true, _) => format!("{said}; {spare} more can fail without losing quorum"),
+    })
 }
 
 fn lost(Loss { flows, catalogs, is_restored }: Loss) -> String {
     let count = |number, noun| format!("{number} {noun}{}", if number == 1 { "" } else { "s" });
     let what = format!("{} and {}", count(flows, "flow"), count(catalogs, "catalog"));
     let (event, remedy) = match is_restored {
-        true => (format!("was emptied and lost {what}, which the servers have written back"), "find out why"),
+        true => (
+            format!("was emptied and lost {what}, which the servers have since restored"),
+            "find out why it was emptied",
+        ),
         false => (format!("has lost {what}, or recent changes to them"), "apply or import them again"),
     };
     format!("the store's database {event}; {remedy}, then run `tenure cluster acknowledge`")

@@ -1,12 +1,12 @@
-//! What a call asks of a record before it is changed: `If-Match` and `If-None-Match`. A record's entity tag is the
-//! revision it was last changed at.
+//! Request preconditions: `If-Match` and `If-None-Match`. A record's entity tag is the revision at which it was last
+//! changed.
 
 use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 use tenure_core::id::Revision;
 
 use super::problem::Problem;
 
-/// What must be so for a change to be made. A record that is not there is at revision 0.
+/// The precondition for a change. A record that does not exist has revision 0.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct IfMatch {
     any_of: Option<Tags>,
@@ -15,7 +15,7 @@ pub struct IfMatch {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Tags {
-    /// `*`: whatever it is, it is there.
+    /// `*`: matches any record that exists.
     Any,
     These(Vec<Revision>),
 }
@@ -28,12 +28,12 @@ impl IfMatch {
         })
     }
 
-    /// Only if the record is at that revision.
+    /// Returns a precondition that requires the record to be at revision `at`.
     pub fn revision(at: Revision) -> IfMatch {
         IfMatch { any_of: Some(Tags::These(vec![at])), none_of: None }
     }
 
-    /// True if a record at this revision may be changed.
+    /// Returns whether a record at this revision may be changed.
     pub fn allows(&self, now: Revision) -> bool {
         self.any_of.as_ref().is_none_or(|tags| tags.include(now))
             && !self.none_of.as_ref().is_some_and(|tags| tags.include(now))
@@ -61,11 +61,11 @@ fn tags(headers: &HeaderMap, name: HeaderName, code: &'static str) -> Result<Opt
             if tag == "*" {
                 return Ok(Some(Tags::Any));
             }
-            // A proxy that compresses an answer marks its tag as weak; the revision is the same.
+            // A proxy that compresses a response marks its tag as weak, but the revision is the same.
             let number = tag.strip_prefix("W/").unwrap_or(tag).trim_matches('"');
             these.push(Revision(number.parse().map_err(|_| {
                 Problem::new(StatusCode::BAD_REQUEST, code, format!("{name}: {tag:?} is not a revision"))
-                    .hint("give the `generation` that the flow was read with, or its ETag")
+                    .hint("use the `generation` field or the ETag from the response in which you read the flow")
             })?));
         }
     }

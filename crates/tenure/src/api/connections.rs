@@ -1,5 +1,5 @@
-//! The open connections of one port. When it is full, a new caller takes the place of the one that has been idle the
-//! longest, so that idle connections cannot lock anybody out.
+//! Tracks the open connections of one port. At the limit, a new connection evicts the one that has been idle the
+//! longest, so that idle connections cannot lock clients out.
 
 use std::{
     sync::{
@@ -20,12 +20,12 @@ pub(super) struct Connections {
     open: Mutex<Vec<Weak<Slot>>>,
 }
 
-/// What the port knows of one connection. It is free again when this is dropped.
+/// The state of one open connection. Dropping it frees the connection's place under the limit.
 pub(super) struct Slot {
     port_started: Instant,
-    /// When bytes last moved, in microseconds since the port was opened.
+    /// The time of the last read or write, in microseconds since the port was opened.
     moved: AtomicU64,
-    /// The head of its first request has arrived.
+    /// Whether the headers of the connection's first request have arrived.
     has_asked: AtomicBool,
     is_evicted: AtomicBool,
     waker: AtomicWaker,
@@ -36,8 +36,8 @@ impl Connections {
         Connections { limit, started: Instant::now(), open: Mutex::default() }
     }
 
-    /// A slot for a new connection. If the process `is_short_of_files`, another connection has to make way, and without
-    /// one there is no slot.
+    /// Returns a slot for a new connection. If the process is short of file descriptors, another connection must be
+    /// evicted first; returns `None` if there is none to evict.
     pub(super) fn admit(&self, is_short_of_files: bool) -> Option<Arc<Slot>> {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         if open.len() >= self.limit || open.len() == open.capacity() {
@@ -64,7 +64,7 @@ impl Connections {
 }
 
 impl Slot {
-    /// Bytes have moved.
+    /// Records that the connection has just read or written data.
     pub(super) fn touch(&self) {
         self.moved.store(self.port_started.elapsed().as_micros() as u64, Ordering::Relaxed);
     }
@@ -81,7 +81,7 @@ impl Slot {
         self.has_asked.load(Ordering::Relaxed)
     }
 
-    /// If not, the task is woken when it is.
+    /// Returns whether the connection was evicted, and registers the task to be woken on eviction.
     pub(super) fn is_evicted(&self, cx: &Context<'_>) -> bool {
         self.waker.register(cx.waker());
         self.is_evicted.load(Ordering::Acquire)
@@ -97,7 +97,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn silent_connections_make_way_first_and_then_the_longest_idle() {
         let port = Connections::up_to(3);
-        assert!(port.admit(true).is_none(), "nobody can make way");
+        assert!(port.admit(true).is_none(), "there is no connection to evict");
         let mut slots = Vec::new();
         let mut evicted_after_next = async |asks: bool| {
             tokio::time::advance(Duration::from_secs(1)).await;

@@ -1,4 +1,4 @@
-//! The API of a director. Everything outside of it is redirected.
+//! The HTTP API of a director. Requests for any other path are redirected to the service that advertises it.
 
 mod redirect;
 
@@ -42,18 +42,18 @@ use crate::{
     identity::access::Access,
 };
 
-/// Where directors ask each other.
+/// The path at which directors fetch each other's tables.
 pub const SYNC: &str = "/v1/sync";
-/// Where services advertise, each under its name.
+/// The path prefix to which services send advertisements, followed by the service name.
 pub const ADS: &str = "/v1/ads/";
 const REASON_MAX: usize = 1024;
 
 type Live = State<Arc<LiveDirector>>;
 
-/// Answers calls until the listener fails.
+/// Serves requests until the listener fails.
 ///
 /// # Errors
-/// The listener's.
+/// Returns the listener's I/O error.
 pub async fn serve(port: TcpListener, director: Arc<LiveDirector>, settings: ApiSettings) -> io::Result<()> {
     let listener = Listener::on(port, Duration::ZERO, settings.identity.clone().filter(|_| !settings.loopback_only))?;
     let router = Router::new()
@@ -76,15 +76,17 @@ pub async fn serve(port: TcpListener, director: Arc<LiveDirector>, settings: Api
     axum::serve(listener, router.into_make_service_with_connect_info::<Way>()).await
 }
 
-/// `GET /v1/directors` of a node.
+/// Returns the handler for `GET /v1/directors` on a node, which lists the directors that the node knows.
 pub(super) fn known<S: Clone + Send + Sync + 'static>(settings: &ApiSettings) -> MethodRouter<S> {
     let directors = settings.directors.clone();
     get(move || std::future::ready(Json(directors.borrow().clone())))
 }
 
 fn unknown(status: StatusCode, code: &str) -> Problem {
-    Problem::new(status, code, "this is a director, which has no such call")
-        .hint("it has GET /v1/directors, /v1/ads and /v1/locate/FLOW, and PUT /v1/ads/NAME and /v1/downtimes/NAME")
+    Problem::new(status, code, "this is a director, and it does not serve this route").hint(
+        "a director serves GET /v1/directors, /v1/ads and /v1/locate/FLOW, and PUT /v1/ads/NAME and \
+         /v1/downtimes/NAME",
+    )
 }
 
 async fn directors(State(live): Live) -> Json<DirectorsView> {
@@ -120,11 +122,14 @@ async fn advertise(
     body: Body,
 ) -> Result<Json<DirectorsView>, Problem> {
     let scope = caller.as_ref().and_then(|caller| caller.advertises());
-    // A node names all its flows.
+    // A node's advertisement lists all of its flows, so it gets the larger body limit.
     let body = request::body_up_to(body, if scope.is_some() { BODY_MAX } else { BULK_MAX }).await?;
     let fields: BTreeMap<String, IgnoredAny> = parsed(&body)?;
     if let Some(strange) = fields.keys().find(|field| !Ad::FIELDS.contains(&field.as_str())) {
-        return Err(invalid(format!("an ad has no field {strange:?}; it has {}", Ad::FIELDS.join(", "))));
+        return Err(invalid(format!(
+            "unknown field {strange:?} in the advertisement; the valid fields are {}",
+            Ad::FIELDS.join(", ")
+        )));
     }
     let ad: Ad = parsed(&body)?;
     ad.check().map_err(invalid)?;
@@ -139,16 +144,19 @@ async fn advertise(
         AdRefusal::NameTaken(url) => {
             Problem::new(StatusCode::CONFLICT, "name_taken", format!("another process advertises {name}, at {url}"))
                 .hint(
-                    "choose another name, or go on calling: the name is free when the other one is silent for its ttl",
+                    "choose another name, or keep retrying: the name becomes free once the other process has \
+                     not advertised for its ttl",
                 )
         }
         AdRefusal::Older(known) => Problem::new(
             StatusCode::CONFLICT,
             "older_ad",
-            format!("this instance has said something else under generation {known}"),
+            format!("this instance has already sent a different advertisement with generation {known}"),
         )
-        .hint("raise generation with each change, or leave it out"),
-        AdRefusal::Circles => invalid("url: it is a director's, and clients would go in circles".to_owned()),
+        .hint("increase `generation` with each change, or omit it"),
+        AdRefusal::Circles => {
+            invalid("url: this is the URL of a director, which would cause a redirect loop".to_owned())
+        }
     })?;
     Ok(Json(table.directors(now()).collect()))
 }
@@ -157,14 +165,14 @@ async fn downtime(State(live): Live, Path(name): Path<ServiceName>, body: Body) 
     let DowntimeRequest { span, reason } = parsed(&request::body(body).await?)?;
     if span.0 > DOWNTIME_MAX || reason.len() > REASON_MAX {
         return Err(invalid(format!(
-            "a downtime lasts up to {}, and its reason has up to {REASON_MAX} bytes",
+            "a downtime can last at most {}, and its reason can have at most {REASON_MAX} bytes",
             Span(DOWNTIME_MAX)
         )));
     }
     live.table().set_downtime(now(), name.clone(), span.0, reason, time_of_day());
     live.save().await.map_err(|why| {
         Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "not_saved", why)
-            .changed("it holds, and other directors learn and keep it")
+            .changed("the downtime is in effect, and the other directors will replicate and save it")
     })?;
     let table = live.table();
     Ok(Json(view(&table, &name, table.ads().find(|(known, _)| **known == name).map(|(_, record)| record))))
@@ -176,7 +184,7 @@ async fn sync(State(live): Live, body: Body) -> Result<Response, Problem> {
         Problem::new(
             StatusCode::CONFLICT,
             "url_shared",
-            "two directors have one URL; give each its own with --advertise",
+            "two directors have the same URL; give each its own with --advertise",
         )
     })?;
     let page = serde_json::to_vec(&page).unwrap_or_default();
@@ -185,7 +193,8 @@ async fn sync(State(live): Live, body: Body) -> Result<Response, Problem> {
     Ok(([(header::CONTENT_TYPE, "application/json")], page).into_response())
 }
 
-/// It does not wait until it is settled: a balancer would keep away the ads that settle it.
+/// Reports ready even before the director's table is complete. Otherwise a load balancer would withhold the
+/// advertisements that complete it.
 async fn ready(State(live): Live) -> Json<Value> {
     Json(json!({ "ready": true, "settled": live.table().is_settled(now()) }))
 }
@@ -194,7 +203,7 @@ async fn metrics(State(live): Live, headers: HeaderMap) -> Response {
     exposition(&headers, &[&live.counters.beside(&live.table())])
 }
 
-/// Whatever the body is called: `curl -d` calls JSON a form.
+/// Parses the body as JSON whatever its content type, because `curl -d` labels JSON as form data.
 fn parsed<T: DeserializeOwned>(body: &[u8]) -> Result<T, Problem> {
     serde_json::from_str(request::text(body)?.trim_start_matches('\u{feff}'))
         .map_err(|error| invalid(format!("body: {error}")))

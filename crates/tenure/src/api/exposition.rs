@@ -1,4 +1,4 @@
-//! Metrics as text: OpenMetrics, or the older text format for a scraper that asks for that alone.
+//! Encodes metrics as OpenMetrics, or in the older Prometheus text format for scrapers that accept only that.
 
 use std::collections::HashSet;
 
@@ -14,10 +14,10 @@ use prometheus_client::{
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 const TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// Registries as one text, in the format that the caller takes.
+/// Encodes the registries as one response, in the format that the caller accepts.
 pub(super) fn exposition(headers: &HeaderMap, registries: &[&Registry]) -> Response {
     let mut body = String::new();
-    // Writing to a string does not fail.
+    // Writing to a `String` cannot fail.
     for registry in registries {
         encode_registry(&mut body, registry).unwrap_or_default();
     }
@@ -28,14 +28,15 @@ pub(super) fn exposition(headers: &HeaderMap, registries: &[&Registry]) -> Respo
     ([(header::CONTENT_TYPE, OPEN_METRICS)], body).into_response()
 }
 
-/// True for an `Accept` that names `text/plain` and not OpenMetrics.
+/// Returns whether the `Accept` header lists `text/plain` but not OpenMetrics.
 fn wants_text(headers: &HeaderMap) -> bool {
     let accepted: Vec<_> = headers.get_all(header::ACCEPT).iter().filter_map(|value| value.to_str().ok()).collect();
     let names = |kind: &str| accepted.iter().any(|value| value.to_ascii_lowercase().contains(kind));
     names("text/plain") && !names("openmetrics")
 }
 
-/// The older format knows a counter by the name of its samples, which ends in `_total`.
+/// Converts OpenMetrics to the older text format, in which a counter's metadata uses the sample name, ending in
+/// `_total`.
 fn older(text: &str) -> String {
     let counters: HashSet<&str> =
         text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.strip_suffix(" counter")).collect();

@@ -1,4 +1,4 @@
-//! Reading flows, and applying one.
+//! Routes to list and read flows, and to apply a single flow.
 
 use std::collections::BTreeMap;
 
@@ -30,31 +30,32 @@ use crate::{
     read_model::{ClusterSnapshot, ObservedFlow},
 };
 
-/// How many flows a page has unless asked otherwise.
+/// Number of flows in a page when the request sets no `limit`.
 const PAGE: usize = 1000;
-/// How many flows a page has at most.
+/// Maximum number of flows in a page.
 const PAGE_MAX: usize = 10_000;
 
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(super) struct ListQuery {
-    /// How many flows at most; default 1000, at most 10000.
+    /// Maximum number of flows to return. The default is 1000 and the maximum is 10000.
     limit: Option<usize>,
-    /// The `next` of the page before.
+    /// The `next` value from the previous page.
     cursor: Option<String>,
-    /// The `mark` of an earlier answer: only what has changed since then. A mark that is too old, or another server's,
-    /// gets everything.
+    /// The `mark` value from an earlier response. Only flows that have changed since that response are returned. If the
+    /// mark is too old or came from another server, all flows are returned.
     since: Option<String>,
-    /// Only flows in one of these states, separated by commas.
+    /// Return only flows in one of these states, separated by commas.
     state: Option<String>,
-    /// Only flows that this node has.
+    /// Return only flows that are assigned to this node.
     node: Option<String>,
-    /// Only flows with these labels: `k=v`, separated by commas. A comma within one is written `\,`.
+    /// Return only flows that have all of these labels, written as `key=value` and separated by commas. Write a comma
+    /// inside a label as `\,`.
     label: Option<String>,
 }
 
-/// What a list is narrowed to.
+/// The filters of a list request.
 struct Filter {
     states: Vec<FlowState>,
     node: Option<NodeName>,
@@ -67,7 +68,7 @@ impl Filter {
         let states = words(query.state.as_deref()).iter().map(|s| s.parse().map_err(bad)).collect::<Result<_, _>>()?;
         let label = |word: String| match word.split_once('=') {
             Some((key, value)) => Ok((key.to_owned(), value.to_owned())),
-            None => Err(bad(format!("label: {word:?} is not k=v"))),
+            None => Err(bad(format!("label: {word:?} must have the form key=value"))),
         };
         let labels = words(query.label.as_deref()).into_iter().map(label).collect::<Result<_, _>>()?;
         let node = query.node.as_deref().map(request::node_name).transpose()?;
@@ -82,7 +83,7 @@ impl Filter {
     }
 }
 
-/// What commas separate, but for those behind a backslash.
+/// Splits `text` at commas, except those escaped with a backslash.
 fn words(text: Option<&str>) -> Vec<String> {
     let mut words: Vec<String> = Vec::new();
     for part in text.into_iter().flat_map(|text| text.split(',')) {
@@ -94,7 +95,7 @@ fn words(text: Option<&str>) -> Vec<String> {
     words
 }
 
-/// Flows, in the order of their ids, as of one revision.
+/// Lists flows in order of ID. Each page reflects a single revision of the store.
 #[utoipa::path(get, path = "/v1/flows", tag = "flows", operation_id = "list_flows", params(ListQuery),
     responses((status = 200, body = FlowPage), (status = 400, body = ProblemView)))]
 pub(super) async fn list(
@@ -105,7 +106,7 @@ pub(super) async fn list(
     let after = query.cursor.as_deref().map(flow_id).transpose()?;
     let limit = query.limit.unwrap_or(PAGE);
     if !(1..=PAGE_MAX).contains(&limit) {
-        let detail = format!("limit: {limit} is out of range, 1 to {PAGE_MAX}");
+        let detail = format!("limit: {limit} is out of range; it must be between 1 and {PAGE_MAX}");
         return Err(Problem::new(StatusCode::BAD_REQUEST, "bad_query", detail));
     }
     let now = app.backend.now();
@@ -141,7 +142,7 @@ pub(super) async fn list(
     Ok(Json(FlowPage { revision, flows, next, mark, gone: None }))
 }
 
-/// One flow: what is wanted, what is observed, who has it and why.
+/// Returns one flow: its desired and observed state, the node that holds it, and why it was placed there.
 #[utoipa::path(get, path = "/v1/flows/{id}", tag = "flows", operation_id = "read_flow", params(("id" = String, Path)),
     responses((status = 200, body = FlowView), (status = 404, body = ProblemView)))]
 pub(super) async fn read(State(app): State<Shared>, Path(id): Path<String>) -> Result<impl IntoResponse, Problem> {
@@ -149,15 +150,16 @@ pub(super) async fn read(State(app): State<Shared>, Path(id): Path<String>) -> R
     let now = app.backend.now();
     let snapshot = app.backend.read_model().snapshot();
     let flow = snapshot.flow(now, &id).ok_or_else(|| not_found(&id))?;
-    // The tag is that of the record. What is observed changes without it, so nobody may keep the answer.
+    // The ETag covers only the stored record. The observed state changes independently, so the response must not be
+    // cached.
     let headers = [(header::ETAG, entity_tag(flow.record.modified)), (header::CACHE_CONTROL, "no-store".to_owned())];
     Ok((headers, Json(FlowView::of(&flow, now, app.backend.read_model().events()))))
 }
 
-/// Creates or replaces one flow. A flow that is there keeps its desired state.
+/// Creates or replaces one flow. An existing flow keeps its desired state.
 #[utoipa::path(put, path = "/v1/flows/{id}", tag = "flows", operation_id = "put_flow",
-    params(("id" = String, Path), ("If-Match" = Option<String>, Header, description = "only if the flow is at this revision, or, with `*`, if there is one"),
-        ("If-None-Match" = Option<String>, Header, description = "with `*`: only if there is no such flow yet")),
+    params(("id" = String, Path), ("If-Match" = Option<String>, Header, description = "Apply only if the flow is at this revision. With `*`, apply only if the flow exists."),
+        ("If-None-Match" = Option<String>, Header, description = "With `*`, apply only if the flow does not exist yet.")),
     request_body(content = ref("#/components/schemas/Flow")),
     responses((status = 200, body = OutcomeView), (status = 201, body = OutcomeView), (status = 409, body = ProblemView), (status = 412, body = ProblemView), (status = 422, body = ProblemView)))]
 pub(super) async fn put(
@@ -171,25 +173,25 @@ pub(super) async fn put(
     let bytes = request::body(body).await?;
     let spec = documents::from_json("body", 1, request::text(&bytes)?).map_err(|m| Problem::bad_document(&m))?;
     if spec.id != id {
-        let detail = format!("the path names flow {id}, the document names {}", spec.id);
+        let detail = format!("the flow ID is {id} in the path but {} in the document", spec.id);
         return Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "id_mismatch", detail));
     }
     let outcome = app.backend.apply(vec![spec], only_if).await.pop();
-    let outcome = outcome.ok_or_else(|| Problem::unavailable("the server gave no outcome"))?;
+    let outcome = outcome.ok_or_else(|| Problem::unavailable("the server returned no outcome for the flow"))?;
     let (effect, revision) = outcome.result?;
     let view = OutcomeView::done(id.as_str(), effect, revision);
     let status = if view.outcome == "created" { StatusCode::CREATED } else { StatusCode::OK };
     Ok((status, Json(view)))
 }
 
-/// The latest changes of holder of one flow, oldest first, each with its why.
+/// Returns a flow's most recent moves between nodes, oldest first, each with its cause.
 #[utoipa::path(get, path = "/v1/flows/{id}/history", tag = "flows", operation_id = "flow_history", params(("id" = String, Path)),
     responses((status = 200, body = HistoryView), (status = 404, body = ProblemView)))]
 pub(super) async fn history(State(app): State<Shared>, Path(id): Path<String>) -> Result<Json<HistoryView>, Problem> {
     let id = flow_id(&id)?;
     let now = app.backend.now();
     let snapshot = app.backend.read_model().snapshot();
-    // An assignment outlives its flow, so the history of a forgotten one can still be asked for.
+    // An assignment outlives its flow, so the history of a deleted flow is still available.
     let assignment = snapshot.records().assignments.get(&id);
     if assignment.is_none() && !snapshot.records().flows.contains_key(&id) {
         return Err(not_found(&id));
@@ -203,12 +205,12 @@ pub(super) async fn history(State(app): State<Shared>, Path(id): Path<String>) -
     }))
 }
 
-/// There is no such flow.
+/// Returns the error for a flow that does not exist.
 pub(super) fn not_found(id: &FlowId) -> Problem {
     Refusal::NotFound { what: "flow", name: id.to_string() }.into()
 }
 
-/// What an apply of this document would do.
+/// Predicts the outcome of applying this document, for a dry run.
 pub(super) fn forecast(snapshot: &ClusterSnapshot, spec: &Spec) -> OutcomeView {
     let (effect, at) = match snapshot.records().flows.get(&spec.id) {
         Some(flow) if flow.value.document == *spec.document() => (ApplyEffect::Unchanged, flow.modified),

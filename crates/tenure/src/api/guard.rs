@@ -1,4 +1,4 @@
-//! Who may ask, and how much they may send.
+//! Middleware that checks the host, origin and body size of requests.
 
 use axum::{
     body::HttpBody as _,
@@ -10,8 +10,9 @@ use axum::{
 
 use super::{BODY_MAX, BULK_MAX, problem::Problem, request};
 
-/// Over HTTP/2 an answer that overtakes its request resets the stream, and some releases of curl show that in its place.
-/// So a small body is waited for, even if the call is then refused or redirected.
+/// Reads a small HTTP/2 request body completely before handling the request, even if it is then rejected or redirected.
+/// A response that is sent before the body has arrived resets the stream, and some versions of curl show the reset
+/// instead of the response.
 pub(super) async fn hears_out(request: Request, next: Next) -> Response {
     const SMALL: u64 = 64 * 1024;
     if request.version() != Version::HTTP_2 || !matches!(request.body().size_hint().exact(), Some(1..=SMALL)) {
@@ -24,28 +25,31 @@ pub(super) async fn hears_out(request: Request, next: Next) -> Response {
     }
 }
 
-/// Keeps web pages out. A page of anybody's can make a browser call a loopback address: under a
-/// name of its own that it points there (the `Host` tells), or across origins (the `Origin` tells).
+/// Blocks requests from other websites. Any web page can make a browser call a loopback address, either through DNS
+/// rebinding (detected by the `Host` header) or with a cross-origin request (detected by the `Origin` header).
 pub(super) async fn who_asks(State(loopback_only): State<bool>, request: Request, next: Next) -> Response {
     let asked = host(&request);
     if loopback_only && asked.as_deref().is_some_and(|host| !is_loopback(host)) {
-        let detail = format!("this API answers on a loopback address, not as {:?}", asked.unwrap_or_default());
+        let detail = format!(
+            "this API listens on a loopback address and does not accept the host name {:?}",
+            asked.unwrap_or_default()
+        );
         return Problem::new(StatusCode::FORBIDDEN, "host_not_allowed", detail)
-            .hint("call it as 127.0.0.1 or localhost")
+            .hint("use 127.0.0.1 or localhost in the URL")
             .into_response();
     }
     if changes(request.method()) && is_foreign(request.headers(), asked.as_deref()) {
         return Problem::new(
             StatusCode::FORBIDDEN,
             "origin_not_allowed",
-            "a page of another origin may not change things",
+            "cross-origin requests are not allowed to make changes",
         )
         .into_response();
     }
     next.run(request).await
 }
 
-/// Refuses a body that says of itself that it is too long, before any of it is read.
+/// Rejects a request whose `Content-Length` exceeds the limit, before reading any of the body.
 pub(super) async fn body_length(request: Request, next: Next) -> Response {
     let limit = if is_bulk(&request) { BULK_MAX } else { BODY_MAX };
     let said = request.headers().get(header::CONTENT_LENGTH).and_then(|v| v.to_str().ok()?.parse::<usize>().ok());
@@ -55,12 +59,12 @@ pub(super) async fn body_length(request: Request, next: Next) -> Response {
     next.run(request).await
 }
 
-/// True for the one call that may send much.
+/// Returns whether this is a bulk apply, the only request that may have a large body.
 pub(super) fn is_bulk(request: &Request) -> bool {
     request.method() == Method::POST && request.uri().path() == "/v1/flows"
 }
 
-/// True for methods that change something.
+/// Returns whether `method` can modify state.
 pub(super) fn changes(method: &Method) -> bool {
     !matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS)
 }

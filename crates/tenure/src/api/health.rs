@@ -1,4 +1,4 @@
-//! Alive, ready, and numbers.
+//! Routes for liveness, readiness and metrics.
 
 use std::{collections::BTreeMap, sync::atomic::AtomicU64};
 
@@ -25,7 +25,7 @@ use super::{
     views::CatalogLine,
 };
 
-/// How many calls were answered, and how.
+/// Counts handled requests by method, route and response status.
 #[derive(Default)]
 pub(super) struct Calls(Family<CallLabels, Counter>);
 
@@ -41,13 +41,14 @@ struct StateLabels {
     state: &'static str,
 }
 
-/// The process answers.
+/// Liveness check. Succeeds whenever the process can respond.
 #[utoipa::path(get, path = "/healthz", tag = "health", operation_id = "healthz", responses((status = 200)))]
 pub(super) async fn alive() -> Json<Value> {
     Json(json!({ "alive": true }))
 }
 
-/// The node has a session, votes if it is due a vote, and can run the cluster's flows.
+/// Readiness check. Succeeds when the node has a session, has become a Raft voter if it is meant to be one, and can run
+/// the cluster's flows.
 #[utoipa::path(get, path = "/readyz", tag = "health", operation_id = "readyz", params(ReadyQuery),
     responses((status = 200), (status = 503, body = ProblemView)))]
 pub(super) async fn ready(State(app): State<Shared>, uri: Uri) -> Result<Json<Value>, Problem> {
@@ -55,8 +56,8 @@ pub(super) async fn ready(State(app): State<Shared>, uri: Uri) -> Result<Json<Va
     Ok(Json(json!({ "ready": true, "node": app.backend.me().as_str() })))
 }
 
-/// Counts each call under the path it was matched by, so that ids do not become labels. Nor do methods that somebody
-/// made up.
+/// Counts each request under its route pattern, so that IDs do not become label values. For the same reason,
+/// non-standard methods are counted as `other`.
 pub(super) async fn count(State(app): State<Shared>, request: Request, next: Next) -> Response {
     let method = known(request.method());
     let path = request.extensions().get::<MatchedPath>().map_or("other", |p| p.as_str()).to_owned();
@@ -71,21 +72,26 @@ fn known(method: &Method) -> &'static str {
     KNOWN.into_iter().find(|known| *known == method.as_str()).unwrap_or("other")
 }
 
-/// Everything countable, for Prometheus.
+/// Serves the node's and the cluster's metrics for Prometheus.
 pub(super) async fn metrics(State(app): State<Shared>, headers: HeaderMap) -> Response {
     let mut own = Registry::with_prefix("tenure");
-    own.register("api_calls", "Calls answered", app.calls.0.clone());
+    own.register(
+        "api_calls",
+        "Number of API requests handled, by method, route and response status",
+        app.calls.0.clone(),
+    );
     cluster_state(&app, &mut own);
     nodes(&app, &mut own);
     catalogs(&app, &mut own);
     let cluster = super::cluster::view(&app).await;
     let complaints: Gauge = Gauge::default();
     complaints.set(cluster.complaints.len() as i64);
-    own.register("cluster_complaints", "Problems that `tenure cluster status` reports", complaints);
+    own.register("cluster_complaints", "Number of problems that `tenure cluster status` reports", complaints);
     exposition(&headers, &[app.backend.registry(), &own])
 }
 
-/// What this node's cluster state says of the cluster. Any server answers it alike, so sum over none.
+/// Registers cluster-wide gauges from this node's cluster state. Every server reports the same totals, so they must not
+/// be summed across servers.
 fn cluster_state(app: &Shared, registry: &mut Registry) {
     let now = app.backend.now();
     let snapshot = app.backend.read_model().snapshot();
@@ -102,18 +108,22 @@ fn cluster_state(app: &Shared, registry: &mut Registry) {
         gauge.set(value);
         gauge
     };
-    registry.register("cluster_flows", "Flows of the cluster by observed state", flows);
-    registry.register("cluster_nodes", "Nodes that have a session", single(snapshot.records().nodes.len() as i64));
+    registry.register("cluster_flows", "Number of flows in the cluster, by observed state", flows);
+    registry.register(
+        "cluster_nodes",
+        "Number of nodes that have a session",
+        single(snapshot.records().nodes.len() as i64),
+    );
     registry.register(
         "cluster_revision",
-        "Revision of the cluster's state at this node",
+        "Latest store revision that this node has seen",
         single(snapshot.revision().0 as i64),
     );
     let coordinator = snapshot.records().has_office(app.backend.me());
-    registry.register("coordinator", "1 if this node has the office", single(i64::from(coordinator)));
+    registry.register("coordinator", "1 if this node is the coordinator, otherwise 0", single(i64::from(coordinator)));
 }
 
-/// What nodes publish about their own health.
+/// Registers gauges for the health checks that nodes publish.
 fn nodes(app: &Shared, registry: &mut Registry) {
     let [unfit, expiry] = [(); 2].map(|()| Family::<[(&str, String); 1], Gauge>::default());
     for (name, node) in &app.backend.read_model().snapshot().records().nodes {
@@ -123,11 +133,15 @@ fn nodes(app: &Shared, registry: &mut Registry) {
             expiry.get_or_create(&label).set(expires as i64);
         }
     }
-    registry.register("node_unfit", "1 if the node cannot run flows that other nodes can", unfit);
-    registry.register("certificate_expiry_timestamp_seconds", "When the node's --tls-cert or --tls-ca expires", expiry);
+    registry.register("node_unfit", "1 if the node cannot run flows that other nodes can run, otherwise 0", unfit);
+    registry.register(
+        "certificate_expiry_timestamp_seconds",
+        "Unix time at which the node's --tls-cert or --tls-ca expires",
+        expiry,
+    );
 }
 
-/// What the reader of each catalog said last. Any server answers it alike.
+/// Registers gauges for the last reported status of each catalog. Every server reports the same values.
 fn catalogs(app: &Shared, registry: &mut Registry) {
     let lines = CatalogLine::all(&app.backend.read_model().snapshot(), app.backend.now());
     let mut register = |name: &str, help: &str, value: fn(&CatalogLine) -> f64| {
@@ -137,12 +151,18 @@ fn catalogs(app: &Shared, registry: &mut Registry) {
         }
         registry.register(name, help, family);
     };
-    register("catalog_read_age_seconds", "Age of the last read that counted; infinite before the first", |line| {
-        line.read_age_ms.map_or(f64::INFINITY, |age| age as f64 / 1000.0)
+    register(
+        "catalog_read_age_seconds",
+        "Time since the catalog's list was last read successfully; infinite before the first successful read",
+        |line| line.read_age_ms.map_or(f64::INFINITY, |age| age as f64 / 1000.0),
+    );
+    register("catalog_rows", "Number of rows in the last successful read of the catalog", |line| line.rows as f64);
+    register("catalog_bad_rows", "Number of catalog rows that cannot be turned into a flow", |line| {
+        line.bad_rows as f64
     });
-    register("catalog_rows", "Rows of that read", |line| line.rows as f64);
-    register("catalog_bad_rows", "Rows of which no flow can be made", |line| line.bad_rows as f64);
-    register("catalog_held", "Removals and changes that wait for a person", |line| {
-        (line.held_removals + line.held_changes) as f64
-    });
+    register(
+        "catalog_held",
+        "Number of flow removals and changes that are held until an operator approves them",
+        |line| (line.held_removals + line.held_changes) as f64,
+    );
 }

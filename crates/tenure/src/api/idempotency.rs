@@ -1,6 +1,6 @@
-//! A call with an `Idempotency-Key` that is repeated gets the first answer again. The answers are
-//! kept in this node's memory, the latest [`KEPT`] of them: a repeat through another server, or
-//! after a restart, is carried out again, which every call of this API bears.
+//! Replays the first response when a request is repeated with the same `Idempotency-Key`. The latest
+//! [`MAX_CACHED_RESPONSES`] responses are kept in this node's memory. A request that is repeated on another server or
+//! after a restart is executed again, which is safe for every route of this API.
 
 use std::{
     collections::{HashMap, VecDeque, hash_map::DefaultHasher},
@@ -26,14 +26,14 @@ use super::{
     request,
 };
 
-/// How many answers are kept.
+/// Maximum number of cached responses.
 const KEPT: usize = 1024;
-/// Longer answers are not kept.
+/// Maximum size of a cached response body in bytes. Larger responses are not cached.
 const ANSWER_MAX: usize = 1024 * 1024;
-/// The longest key.
+/// Maximum length of an idempotency key in bytes.
 pub(super) const KEY_MAX: usize = 255;
 
-/// The answers to calls that had a key.
+/// A cache of the responses to requests that had an idempotency key.
 #[derive(Clone, Default)]
 pub(super) struct Answers(Arc<Mutex<Kept>>);
 
@@ -44,15 +44,15 @@ struct Kept {
 }
 
 struct Entry {
-    /// Which call it was: method, path and, unless it was a bulk one, body.
+    /// A hash of the request's method, URI and body. The body of a bulk apply is not included.
     call: u64,
-    /// None while the call is under way.
+    /// The response, or `None` while the request is in progress.
     answer: Option<StoredResponse>,
-    /// The digest of a bulk body.
+    /// The hash of the body, for a bulk apply.
     bulk: Option<u64>,
 }
 
-/// A body that is hashed while it streams by.
+/// The hash of a body, computed while the body is streamed.
 #[derive(Clone, Default)]
 struct Digest(Arc<Mutex<Hashed>>);
 
@@ -76,21 +76,21 @@ enum Begun {
     OtherCall,
 }
 
-/// Gives the key free again unless the call was answered.
+/// A reservation of an idempotency key. Dropping it releases the key, unless a response was cached.
 struct Ticket {
     answers: Answers,
     key: String,
     answered: bool,
 }
 
-/// Answers a repeated call from memory, and remembers the answer of a new one.
+/// Middleware that replays the cached response to a repeated request, and caches the response to a new one.
 pub(super) async fn remember(State(app): State<Shared>, request: Request, next: Next) -> Response {
     let key = request.headers().get("idempotency-key").cloned();
     let Some(key) = key.filter(|_| changes(request.method())) else { return next.run(request).await };
     let key = match key.to_str() {
         Ok(text) if (1..=KEY_MAX).contains(&text.len()) => text.to_owned(),
         _ => {
-            let detail = format!("an Idempotency-Key has 1 to {KEY_MAX} visible ASCII characters");
+            let detail = format!("an Idempotency-Key must have 1 to {KEY_MAX} visible ASCII characters");
             return Problem::new(StatusCode::BAD_REQUEST, "bad_idempotency_key", detail).into_response();
         }
     };
@@ -111,19 +111,21 @@ pub(super) async fn remember(State(app): State<Shared>, request: Request, next: 
             Ok(_) => reused(),
             Err(problem) => problem.into_response(),
         },
-        Begun::UnderWay => {
-            Problem::new(StatusCode::CONFLICT, "still_under_way", "a call with this Idempotency-Key is under way")
-                .retry_after(1)
-                .into_response()
-        }
+        Begun::UnderWay => Problem::new(
+            StatusCode::CONFLICT,
+            "still_under_way",
+            "a request with this Idempotency-Key is still in progress",
+        )
+        .retry_after(1)
+        .into_response(),
         Begun::OtherCall => reused(),
     }
 }
 
 fn reused() -> Response {
-    let detail = "this Idempotency-Key was used for another call";
+    let detail = "this Idempotency-Key was already used for a different request";
     Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "idempotency_key_reused", detail)
-        .hint("give each call a key of its own, and a repeated one its first")
+        .hint("use a new key for each request, and reuse a key only to retry the same request")
         .into_response()
 }
 
@@ -137,7 +139,7 @@ impl Digest {
         })))
     }
 
-    /// None until the body was read to its end.
+    /// Returns the hash, or `None` if the body has not been read to its end.
     fn whole(&self) -> Option<u64> {
         let read = self.lock();
         read.is_whole.then(|| read.hasher.finish())
@@ -155,7 +157,8 @@ impl Digest {
     }
 }
 
-/// A bulk body is streamed, so it is not known before it is applied.
+/// Hashes the request's method, URI and body. A bulk body is left out, because it is applied while it is still being
+/// streamed.
 async fn fingerprint(request: Request) -> Result<(u64, Request), Problem> {
     let mut hasher = DefaultHasher::new();
     request.method().as_str().hash(&mut hasher);
@@ -190,7 +193,7 @@ impl Answers {
 }
 
 impl Ticket {
-    /// Keeps the answer, unless it is one that trying again may better, or one to half a body.
+    /// Caches the response, unless a retry might succeed (409 or 5xx) or the request body was only partly read.
     async fn keep(mut self, response: Response, digest: Option<&Digest>) -> Response {
         let (parts, body) = response.into_parts();
         let body = axum::body::to_bytes(body, usize::MAX).await.unwrap_or_default();

@@ -1,4 +1,5 @@
-//! POSTs for flows with the source `ingest`. Any server takes one and hands it to the holder, which checks its token.
+//! Receives POST requests for flows with an `ingest` source. Any server accepts a request and forwards it to the flow's
+//! holder, which checks the flow's ingest token.
 
 use std::{
     sync::{Arc, OnceLock},
@@ -29,18 +30,20 @@ use super::{
 };
 use crate::identity::http::NeighbourClients;
 
-/// Where a node takes what a server hands on.
+/// The path prefix at which a node receives the bodies that servers forward to it.
 pub(super) const INLETS: &str = "/internal/inlets/";
-/// The sender's token, beside the server's own.
+/// The header that carries the sender's ingest token, because `Authorization` carries the forwarding server's API
+/// token.
 const TOKEN: &str = "tenure-ingest-token";
-/// A larger body is read only when the holder has taken an empty one with its token.
+/// Maximum size of a body that is read before its token is checked. For a larger body, the holder must first accept an
+/// empty body with the same token.
 const UNCHECKED_MAX: u64 = 64 * 1024;
-/// A flow that has just been made, or moves, is waited for.
+/// Maximum time to wait for a flow to start running, for example because it is new or is moving.
 const HOLDER_WITHIN: Duration = Duration::from_secs(5);
 const LOOK_EVERY: Duration = Duration::from_millis(25);
-/// Less than an `http` sink waits.
+/// Maximum time to wait for the holder to store a body. Shorter than the request timeout of an `http` sink.
 const STORED_WITHIN: Duration = Duration::from_secs(20);
-/// How a node says what became of a body.
+/// The HTTP status with which the holder reports each outcome to the forwarding server.
 const STATUSES: [(Ingested, StatusCode); 4] = [
     (Ingested::Stored, StatusCode::NO_CONTENT),
     (Ingested::NotHere, StatusCode::MISDIRECTED_REQUEST),
@@ -52,16 +55,16 @@ struct Endpoint {
     backend: Arc<dyn Backend>,
     settings: ApiSettings,
     uploads: Uploads,
-    /// Made when it is first needed.
+    /// The clients for other nodes, created on first use.
     neighbours: OnceLock<Option<NeighbourClients>>,
 }
 
-/// `/data/FLOW`. It asks for the flow's token and no other.
+/// Returns the `/data/FLOW` route. It requires the flow's ingest token, and no API token.
 pub(super) fn public(backend: Arc<dyn Backend>, settings: &ApiSettings) -> Router {
     let endpoint =
         Endpoint { backend, settings: settings.clone(), uploads: Uploads::new(), neighbours: OnceLock::new() };
     let only_post =
-        async || Problem::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", "records are sent by POST");
+        async || Problem::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", "records must be sent with POST");
     Router::new().route("/data/{id}", post(take).fallback(only_post)).with_state(Arc::new(endpoint))
 }
 
@@ -93,7 +96,7 @@ fn refused(refusal: BodyRefusal) -> Problem {
     }
 }
 
-/// What the holder's response means.
+/// Converts the holder's response into an outcome.
 async fn of_response(response: reqwest::Response) -> Ingested {
     let refusal = match response.status() {
         StatusCode::PAYLOAD_TOO_LARGE => BodyRefusal::TooLarge,
@@ -106,7 +109,7 @@ async fn of_response(response: reqwest::Response) -> Ingested {
         .map_or(Ingested::Unknown, |problem| Ingested::Refused(refusal(problem.detail.clone())))
 }
 
-/// The body as UTF-8, if its byte order mark or its `Content-Type` names another encoding.
+/// Converts the body to UTF-8 if its byte order mark or `Content-Type` indicates another encoding.
 fn as_utf8(body: Bytes, headers: &HeaderMap) -> Bytes {
     let named = headers.get(header::CONTENT_TYPE).and_then(|value| charset(value.to_str().ok()?));
     tenure_connect::encoding::to_utf8(&body, named).map_or(body, Bytes::from)
@@ -127,7 +130,7 @@ async fn take(
         return Err(Problem::new(
             StatusCode::UNSUPPORTED_MEDIA_TYPE,
             "compressed",
-            "send the records without compression",
+            "compressed bodies are not supported; send the records uncompressed",
         ));
     }
     endpoint.wait_for(&id).await?;
@@ -155,14 +158,18 @@ async fn deliver(endpoint: &Endpoint, id: &FlowId, token: &str, body: Bytes) -> 
         match became {
             Ingested::Stored => return Ok(StatusCode::NO_CONTENT),
             Ingested::NotHere if Instant::now() < until => sleep(LOOK_EVERY).await,
-            Ingested::NotHere => return Err(Problem::not_now("no_home", "the flow does not run now")),
+            Ingested::NotHere => return Err(Problem::not_now("no_home", "the flow is not running at the moment")),
             Ingested::WrongToken => return Err(wrong_token()),
-            Ingested::Busy => return Err(Problem::not_now("busy", "too many bodies wait for this flow")),
+            Ingested::Busy => {
+                return Err(Problem::not_now("busy", "too many requests are queued for this flow; retry later"));
+            }
             Ingested::Refused(refusal) => return Err(refused(refusal)),
             Ingested::Unknown => {
-                return Err(
-                    Problem::not_now("outcome_unknown", "the flow was interrupted; send it again").changed(PERHAPS)
-                );
+                return Err(Problem::not_now(
+                    "outcome_unknown",
+                    "the flow was interrupted before it confirmed the records; send them again",
+                )
+                .changed(PERHAPS));
             }
         }
     }
@@ -170,12 +177,13 @@ async fn deliver(endpoint: &Endpoint, id: &FlowId, token: &str, body: Bytes) -> 
 
 enum Holder {
     Here,
-    /// The address of its API.
+    /// The flow runs on another node, whose API has this address.
     At(String),
 }
 
 impl Endpoint {
-    /// This server may hear of a flow a moment after its sender does.
+    /// Waits briefly for an unknown flow to appear, because this server may learn of a new flow slightly later than the
+    /// sender.
     async fn wait_for(&self, id: &FlowId) -> Result<(), Problem> {
         let until = Instant::now() + HOLDER_WITHIN / 5;
         while Instant::now() < until && self.holder(id).is_err_and(|problem| problem.status == 404) {
@@ -191,13 +199,21 @@ impl Endpoint {
             snapshot.flow(self.backend.now(), id).filter(|it| it.record.value.document.source.ingest.is_some())
         else {
             return if is_current {
-                Err(Problem::new(StatusCode::NOT_FOUND, "flow_not_found", format!("no flow {id} takes records")))
+                Err(Problem::new(
+                    StatusCode::NOT_FOUND,
+                    "flow_not_found",
+                    format!("there is no flow {id} with an ingest source"),
+                ))
             } else {
                 Ok(None)
             };
         };
         if flow.record.value.desired == Desired::Terminated {
-            return Err(Problem::new(StatusCode::GONE, "flow_ended", format!("{id} has ended")));
+            return Err(Problem::new(
+                StatusCode::GONE,
+                "flow_ended",
+                format!("flow {id} is terminated and accepts no more records"),
+            ));
         }
         let held = flow.held().zip(flow.holder);
         Ok(held.map(

@@ -1,6 +1,6 @@
-//! Suspend, resume, terminate, restart, move, delete. Suspend, terminate and delete answer when
-//! the flow has stopped, whichever node has it; if that takes too long they say so, and the wish
-//! is kept.
+//! Routes to suspend, resume, terminate, restart, move and delete a flow. Suspend, terminate and delete respond once
+//! the flow has stopped, whichever node holds it. If that takes too long they return an error, but the stop remains
+//! requested.
 
 use std::time::Duration;
 
@@ -30,40 +30,42 @@ use super::{
 };
 use crate::read_model::ClusterSnapshot;
 
-/// Options of a stop.
+/// Options for stopping a flow.
 #[derive(Deserialize, Default, ToSchema, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(super) struct StopOptions {
-    /// Do not insist on raising the fence in a sink that does not answer. What a node that is cut off
-    /// still holds may then enter that sink after the answer.
+    /// Complete the stop even if the sink does not respond and its fence cannot be raised. Records buffered on a node
+    /// that is cut off from the cluster may then still reach the sink after the response.
     #[serde(default)]
     force: bool,
 }
 
-/// A stop takes its options from the body: one in the query must not be passed over.
+/// Rejects all query parameters. A stop takes its options from the body, so an option in the query must not be silently
+/// ignored.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct NoQuery {}
 
-/// Options of a restart.
+/// Options for restarting a flow.
 #[derive(Deserialize, Default, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RestartOptions {
-    /// Forget the position: the feed is read from its start.
+    /// Discard the flow's position and read the feed from its start. Records that are already in the sink may be stored
+    /// again.
     #[serde(default)]
     from_start: bool,
 }
 
-/// Options of a move.
+/// Options for moving a flow.
 #[derive(Deserialize, Default, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct MoveOptions {
-    /// The node it is to move to.
+    /// The name of the target node.
     to: String,
 }
 
-/// Pauses a flow; answers when nothing of it enters the sink any more.
+/// Suspends a flow. Once the request succeeds, the flow writes no more records to its sink.
 #[utoipa::path(post, path = "/v1/flows/{id}/suspend", tag = "flows", operation_id = "suspend_flow", params(("id" = String, Path)),
     request_body = StopOptions,
     responses((status = 200, body = ReachedView), (status = 404, body = ProblemView), (status = 409, body = ProblemView), (status = 504, body = ProblemView)))]
@@ -78,7 +80,8 @@ pub(super) async fn suspend(
     stop(&app, &id, &headers, FlowChange::Suspend { force }, Outcome::Suspended, force).await
 }
 
-/// Ends a flow; answers when nothing of it enters the sink any more. Its record stays.
+/// Terminates a flow. Once the request succeeds, the flow writes no more records to its sink. The flow stays listed
+/// until it is deleted.
 #[utoipa::path(post, path = "/v1/flows/{id}/terminate", tag = "flows", operation_id = "terminate_flow", params(("id" = String, Path)),
     request_body = StopOptions,
     responses((status = 200, body = ReachedView), (status = 404, body = ProblemView), (status = 409, body = ProblemView), (status = 504, body = ProblemView)))]
@@ -93,7 +96,7 @@ pub(super) async fn terminate(
     stop(&app, &id, &headers, FlowChange::Terminate { force }, Outcome::Terminated, force).await
 }
 
-/// Ends a flow and forgets it; answers when it is gone.
+/// Terminates a flow and deletes it. Responds once the flow has been deleted.
 #[utoipa::path(delete, path = "/v1/flows/{id}", tag = "flows", operation_id = "delete_flow",
     params(("id" = String, Path), StopOptions),
     responses((status = 200, body = ReachedView), (status = 404, body = ProblemView), (status = 409, body = ProblemView), (status = 504, body = ProblemView)))]
@@ -107,13 +110,13 @@ pub(super) async fn delete(
     let revision = app.backend.change(id.clone(), FlowChange::Forget { force }, IfMatch::of(&headers)?).await?;
     match app.until(|snapshot| forgotten(snapshot, &id, revision)).await {
         Some(Stopped::ByForce) if !force => Err(by_force(&id, "forgotten")
-            .hint("apply it again and remove it without force: then the sink is asked again, and insisted on")),
+            .hint("to get the sink's confirmation, apply the flow again and then remove it without force")),
         Some(_) => Ok(reached(&id, "forgotten", revision)),
-        None => Err(app.pending(&id, "it is forgotten as soon as it has stopped")),
+        None => Err(app.pending(&id, "it will be deleted as soon as it has stopped")),
     }
 }
 
-/// Lets a suspended or terminated flow run again.
+/// Resumes a suspended or terminated flow.
 #[utoipa::path(post, path = "/v1/flows/{id}/resume", tag = "flows", operation_id = "resume_flow", params(("id" = String, Path)),
     responses((status = 200, body = ReachedView), (status = 404, body = ProblemView)))]
 pub(super) async fn resume(
@@ -124,7 +127,7 @@ pub(super) async fn resume(
     change(&app, &id, &headers, FlowChange::Resume).await
 }
 
-/// Starts a flow anew where it is.
+/// Restarts a flow on the same node.
 #[utoipa::path(post, path = "/v1/flows/{id}/restart", tag = "flows", operation_id = "restart_flow", params(("id" = String, Path)),
     request_body = RestartOptions,
     responses((status = 200, body = ReachedView), (status = 404, body = ProblemView), (status = 409, body = ProblemView)))]
@@ -138,7 +141,7 @@ pub(super) async fn restart(
     change(&app, &id, &headers, FlowChange::Restart { from_start }).await
 }
 
-/// Asks for a flow to move to a node. It moves by a planned hand-over.
+/// Requests that a flow move to another node, with a planned handover.
 #[utoipa::path(post, path = "/v1/flows/{id}/move", tag = "flows", operation_id = "move_flow", params(("id" = String, Path)),
     request_body = MoveOptions,
     responses((status = 200, body = ReachedView), (status = 404, body = ProblemView), (status = 422, body = ProblemView)))]
@@ -153,7 +156,7 @@ pub(super) async fn move_to(
         return Err(Problem::new(
             StatusCode::UNPROCESSABLE_ENTITY,
             "bad_options",
-            "body: name the node: { \"to\": NODE }",
+            "body: the target node is missing; send { \"to\": NODE }",
         ));
     }
     let to = request::node_name(&to)?;
@@ -186,22 +189,25 @@ async fn stop(
         Some(Stopped::Yes) => Ok(reached(&id, word, revision)),
         Some(Stopped::ByForce) if force => Ok(reached(&id, word, revision)),
         Some(Stopped::ByForce) => {
-            Err(by_force(&id, word).hint("ask once more: then the sink is asked again, and insisted on"))
+            Err(by_force(&id, word).hint("repeat the request to wait for the sink's confirmation"))
         }
         Some(Stopped::Overtaken) => {
-            let detail = format!("something else was wanted of flow {id} before it had stopped");
+            let detail = format!("another request changed the desired state of flow {id} before it had stopped");
             let problem = Problem::new(StatusCode::CONFLICT, "overtaken", detail);
-            Err(problem.changed("the wish was taken, and then replaced by another"))
+            Err(problem.changed("the stop was accepted, and then superseded by another request"))
         }
-        None => Err(app.pending(&id, "it stops as soon as its holder answers or a live node has raised its fence")),
+        None => {
+            Err(app.pending(&id, "it will stop as soon as its holder responds or a live node has raised its fence"))
+        }
     }
 }
 
-/// What a caller that asked without force is told when somebody else's force has ended the flow.
+/// Returns the error for a caller that did not use `force`, when another caller's forced request stopped the flow.
 fn by_force(id: &FlowId, word: &str) -> Problem {
-    let detail = format!("flow {id} was stopped by somebody else's force: a sink did not confirm it");
+    let detail =
+        format!("flow {id} was stopped by another request that used force, and a sink did not confirm the stop");
     Problem::new(StatusCode::CONFLICT, "stopped_by_force", detail)
-        .changed(format!("the flow is {word}, but something of it may still enter that sink"))
+        .changed(format!("the flow is {word}, but some of its records may still reach that sink"))
 }
 
 fn reached(id: &FlowId, state: &str, revision: Revision) -> Json<ReachedView> {
@@ -209,9 +215,9 @@ fn reached(id: &FlowId, state: &str, revision: Revision) -> Json<ReachedView> {
 }
 
 impl App {
-    /// Waits until the cluster state shows it, for as long as a stop may take.
+    /// Waits until `check` returns a value for the current cluster state, for at most the stop timeout.
     async fn until<T>(&self, look: impl Fn(&ClusterSnapshot) -> Option<T>) -> Option<T> {
-        // Subscribed before the first look, so that no change falls between the two.
+        // Subscribe before the first check, so that no change is missed in between.
         let mut revisions = self.backend.read_model().revisions();
         let deadline = Instant::now() + self.settings.stop_within;
         loop {
@@ -229,10 +235,11 @@ impl App {
         let waited: Duration = self.settings.stop_within;
         let detail = format!("flow {id} has not stopped within {} s; {then}", waited.as_secs_f32());
         Problem::new(StatusCode::GATEWAY_TIMEOUT, "stop_pending", detail)
-            .changed("what is wanted was changed, and the work goes on")
+            .changed("the desired state was changed, and the stop is still in progress")
             .hint(format!(
-                "`tenure flow why {id}` shows how far it is; repeating the call waits on. If its sink is gone for good, \
-                 ask with `--force` (`force: true`): then the stop does not insist on the sink's fence"
+                "`tenure flow why {id}` shows the progress; repeat the request to keep waiting. If the sink \
+                 is permanently gone, use `--force` (`force: true`) to stop the flow without raising the \
+                 sink's fence"
             ))
     }
 }

@@ -1,5 +1,5 @@
-//! Who may call, and for how long nothing need be said: calls must not take the last files that this
-//! process may open, nor keep any for good.
+//! Accepts API connections, and limits their number and idle time. Connections must neither use up the process's file
+//! descriptors nor hold any of them forever.
 
 use std::{
     io,
@@ -24,25 +24,24 @@ use crate::identity::{
     transport::{self, speaks_tls},
 };
 
-/// A connection on which nothing has moved for so long is closed, at the earliest. Clients drop what they
-/// keep for their next call sooner.
+/// Minimum time without traffic before a connection is closed. Clients drop their idle pooled connections sooner.
 const IDLE: Duration = Duration::from_secs(300);
-/// The head of a connection's first request has to arrive within this time, and this many bytes.
+/// Maximum time for the headers of a connection's first request to arrive. `MAX_HEAD_BYTES` limits their size.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_HEAD_BYTES: usize = 128 * 1024;
 
-/// Takes calls.
+/// Accepts API connections, with or without TLS.
 pub(super) struct Listener {
     gate: TlsGate,
     connections: Connections,
     patience: Duration,
 }
 
-/// How somebody calls.
+/// Information about a client's connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Way {
     from: SocketAddr,
-    /// Whether others can neither read nor change what is said.
+    /// Whether the connection uses TLS.
     pub(super) protected: bool,
 }
 
@@ -53,7 +52,8 @@ impl Connected<serve::IncomingStream<'_, Listener>> for Way {
 }
 
 impl Listener {
-    /// `longest` is how long a call may be silent because it is being answered. With an identity callers may speak TLS.
+    /// Creates a listener on `port`. `longest` is the longest time that a handler may take to respond, during which the
+    /// connection is idle. With an identity, clients may use TLS.
     pub(super) fn on(port: TcpListener, longest: Duration, identity: Option<Arc<Identity>>) -> io::Result<Listener> {
         let gate = TlsGate::keep(port, move |stream| meet(stream, identity.clone()))?;
         let connections = Connections::up_to(descriptors::connections_per_port());
@@ -68,7 +68,7 @@ async fn meet(stream: TcpStream, identity: Option<Arc<Identity>>) -> io::Result<
             Ok((Box::new(transport::accept(server, stream).await?), true))
         }
         Some(_) | None => {
-            // Small answers and events should not wait for each other.
+            // Disable Nagle's algorithm, so that small responses and events are sent without delay.
             stream.set_nodelay(true)?;
             Ok((Box::new(stream), false))
         }
@@ -85,7 +85,7 @@ impl serve::Listener for Listener {
                 return (Call::new(stream, slot, self.patience), Way { from, protected });
             }
         }
-        // Only a runtime that ends closes the gate.
+        // The gate closes only when the runtime is shutting down.
         std::future::pending().await
     }
 
@@ -94,13 +94,13 @@ impl serve::Listener for Listener {
     }
 }
 
-/// A connection that ends when nothing moves on it, or when its port needs its place.
+/// A connection that closes when it is idle for too long, or when it is evicted to make room for another.
 pub(super) struct Call<S> {
     stream: S,
     slot: Arc<Slot>,
     patience: Duration,
     opened: Instant,
-    /// How many bytes of the first request's head have arrived, and whether they end with a line.
+    /// The number of bytes received of the first request's headers, and whether the last byte was a line break.
     head: (usize, bool),
     look: Pin<Box<Sleep>>,
 }
@@ -112,7 +112,7 @@ impl<S> Call<S> {
         Call { stream, slot, patience, opened, head: (0, false), look }
     }
 
-    /// Looks for the empty line that ends a head. The preface of HTTP/2 has one, too.
+    /// Scans for the empty line that ends the request headers. The HTTP/2 preface also contains one.
     fn read_head(&mut self, bytes: &[u8]) -> io::Result<()> {
         let (length, ends_line) = &mut self.head;
         for byte in bytes.iter().filter(|byte| **byte != b'\r') {
@@ -122,10 +122,11 @@ impl<S> Call<S> {
             }
         }
         *length += bytes.len();
-        if *length > MAX_HEAD_BYTES { Err(io::Error::other("the head of the request is too long")) } else { Ok(()) }
+        if *length > MAX_HEAD_BYTES { Err(io::Error::other("the request headers are too long")) } else { Ok(()) }
     }
 
-    /// What to do when the stream has to wait: ready with an error once the connection is to be closed.
+    /// Called when the stream is not ready. Returns an error once the connection has timed out or been evicted, and
+    /// `Pending` until then.
     fn poll_idle<T>(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
         while !self.slot.is_evicted(cx) {
             ready!(self.look.as_mut().poll(cx));
@@ -203,15 +204,23 @@ mod tests {
         call.read_head(b"GET / HTTP/1.1\r\n\r\n").unwrap();
         let began = Instant::now();
         while began.elapsed() < patience * 3 / 2 {
-            // Answers count as well as questions.
+            // Both reads and writes reset the idle timer.
             far.write_all(b"?").await.unwrap();
             assert_eq!(call.read_u8().await.unwrap(), b'?');
-            assert!(timeout(patience / 4, call.read_u8()).await.is_err(), "it ended after {:?}", began.elapsed());
+            assert!(
+                timeout(patience / 4, call.read_u8()).await.is_err(),
+                "the connection closed after {:?}",
+                began.elapsed()
+            );
             call.write_all(b"!").await.unwrap();
             far.read_u8().await.unwrap();
-            assert!(timeout(patience / 4, call.read_u8()).await.is_err(), "it ended after {:?}", began.elapsed());
+            assert!(
+                timeout(patience / 4, call.read_u8()).await.is_err(),
+                "the connection closed after {:?}",
+                began.elapsed()
+            );
         }
-        let ended = timeout(patience * 20, call.read_u8()).await.expect("it ends");
+        let ended = timeout(patience * 20, call.read_u8()).await.expect("the connection closes");
         assert_eq!(ended.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 
@@ -224,7 +233,7 @@ mod tests {
                 tokio::time::sleep(Duration::from_secs(3)).await;
             }
         });
-        let ended = timeout(IDLE, call.read_to_end(&mut Vec::new())).await.expect("it ends");
+        let ended = timeout(IDLE, call.read_to_end(&mut Vec::new())).await.expect("the connection closes");
         assert_eq!(ended.unwrap_err().kind(), io::ErrorKind::TimedOut);
         assert_eq!(began.elapsed().as_secs(), 10);
     }

@@ -1,4 +1,4 @@
-//! Where a flow is: a redirect to the node that has it.
+//! The route that redirects to the node on which a flow runs.
 
 use axum::{
     Extension, Json,
@@ -17,7 +17,8 @@ use super::{
 };
 use crate::identity::http::schemes;
 
-/// 307 to the flow at its holder; 404 if it is unknown, 503 while it has no home.
+/// Redirects (307) to the flow on the node that holds it. Returns 404 if the flow does not exist, and 503 while no live
+/// node holds it.
 #[utoipa::path(get, path = "/v1/locate/{id}", tag = "flows", operation_id = "locate_flow", params(("id" = String, Path)),
     responses((status = 307, body = LocateView), (status = 404, body = ProblemView), (status = 503, body = ProblemView)))]
 pub(super) async fn locate(
@@ -30,21 +31,22 @@ pub(super) async fn locate(
     let snapshot = app.backend.read_model().snapshot();
     let flow = snapshot.flow(now, &id).ok_or_else(|| not_found(&id))?;
     let view = FlowView::of(&flow, now, app.backend.read_model().events());
-    // Without a quorum no session ends, so the records go on naming the dead.
+    // Sessions cannot expire without a quorum, so the records may still name a dead node.
     let is_silent = flow.held().is_some_and(|held| snapshot.statuses().is_silent(&held.node, held.session, now));
     let holder = flow.holder.filter(|node| !node.suspected && !is_silent);
     let home = view.line.node.clone().zip(holder.map(|node| node.api.clone()));
     let Some((node, api)) = home else {
         let why = view.line.reason.map(|r| format!(": {}", r.detail)).unwrap_or_default();
-        let detail = format!("flow {id} has no home now; it is {}{why}", view.line.state);
+        let detail = format!("no live node holds flow {id} at the moment; it is {}{why}", view.line.state);
         return Err(Problem::not_now("no_home", detail));
     };
-    // A client that came here without a token has none there, either.
+    // Keep the request's scheme if possible: a client that called this node without an API token has none for the
+    // holder either.
     let came = if way.is_some_and(|Extension(ConnectInfo(way))| way.protected) { "https" } else { "http" };
     let schemes = schemes(app.settings.identity.as_deref(), &api);
     let scheme = schemes.iter().find(|scheme| **scheme == came).unwrap_or(&schemes[0]);
     let location = HeaderValue::from_str(&format!("{scheme}://{api}/v1/flows/{id}"))
-        .map_err(|_| Problem::unavailable(format!("{node} is known under an address that is none: {api:?}")))?;
+        .map_err(|_| Problem::unavailable(format!("node {node} has an invalid API address: {api:?}")))?;
     let body = LocateView { id: id.to_string(), node, api, token: view.line.token.unwrap_or_default() };
     Ok((StatusCode::TEMPORARY_REDIRECT, [(header::LOCATION, location)], Json(body)).into_response())
 }

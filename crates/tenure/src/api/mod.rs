@@ -1,5 +1,5 @@
-//! The HTTP API, in its own words. It reads this node's cluster state and changes things through one
-//! [`backend::Backend`]; a node that has no cluster state relays every call to a server that has one.
+//! The HTTP API, which has its own request and response types. It reads this node's cluster state and makes changes
+//! through a single [`backend::Backend`]. A worker has no cluster state, and relays every request to a server.
 
 mod access;
 mod bulk;
@@ -60,38 +60,39 @@ use problem::Problem;
 use readiness::NodeHealth;
 use relay::Relay;
 
-/// The longest body of a call, in bytes.
+/// Maximum size of a request body, in bytes.
 pub const BODY_MAX: usize = 2 * 1024 * 1024;
-/// The longest body of a bulk apply, in bytes; it is streamed.
+/// Maximum size of the body of a bulk apply, in bytes. That body is streamed.
 pub const BULK_MAX: usize = 64 * 1024 * 1024;
 
-/// What answers: this node itself, or a server on its behalf.
+/// Determines whether this node handles requests itself or relays them to a server.
 pub enum Front {
-    /// A server answers by itself.
+    /// A server handles requests itself.
     Server(Arc<dyn Backend>),
-    /// A worker does not know the cluster's state.
+    /// A worker relays requests, because it does not have the cluster state.
     Relay(Box<Relay>),
 }
 
-/// What the handlers share.
+/// The state shared by all handlers.
 struct App {
     backend: Arc<dyn Backend>,
     settings: ApiSettings,
     calls: Calls,
     answers: Answers,
-    /// What the marks of this server's life begin with.
+    /// The prefix of the change marks that this process issues, which distinguishes them from those of other processes.
     marks: String,
 }
 
 type Shared = Arc<App>;
 
-/// Answers calls until the listener fails. A node may wait long for others before it knows what its `front` is; until
-/// then it says that it lives, and nothing else.
+/// Serves requests until the listener fails. A node may have to wait a long time for other nodes before `front`
+/// resolves. Until then `/healthz` succeeds and every other request gets a "not ready" error.
 ///
 /// # Errors
-/// The listener's.
+/// Returns the listener's I/O error.
 pub async fn serve(listener: TcpListener, front: impl Future<Output = Front>, settings: ApiSettings) -> io::Result<()> {
-    // On its own machine an API speaks HTTP alone, and who connects early may say nothing for long.
+    // On loopback the API serves only plain HTTP. Detecting TLS would wait for the first byte, and a client that
+    // connects early may send nothing for a long time.
     let identity = settings.identity.clone().filter(|_| !settings.loopback_only);
     let listener = Listener::on(listener, settings.stop_within, identity)?;
     let behind = Arc::new(OnceLock::new());
@@ -119,7 +120,7 @@ async fn answer(State((behind, node)): State<(Arc<OnceLock<Router>>, NodeHealth)
     }
 }
 
-/// The API of a server.
+/// Returns the router for a server's API.
 pub fn router(backend: Arc<dyn Backend>, settings: ApiSettings) -> Router {
     let (loopback_only, asked) = (settings.loopback_only, settings.clone());
     let marks = format!("{}:{:08x}:", backend.me(), getrandom::u32().unwrap_or_default());
@@ -142,7 +143,7 @@ pub fn router(backend: Arc<dyn Backend>, settings: ApiSettings) -> Router {
         .merge(data)
 }
 
-/// The calls that the OpenAPI document describes.
+/// Returns the routes that the OpenAPI document describes.
 fn documented() -> OpenApiRouter<Shared> {
     OpenApiRouter::new()
         .routes(routes!(flows::list, bulk::apply))
@@ -176,13 +177,13 @@ fn documented() -> OpenApiRouter<Shared> {
 }
 
 async fn unknown_path(uri: axum::http::Uri) -> Problem {
-    Problem::new(StatusCode::NOT_FOUND, "path_not_found", format!("there is nothing at {}", uri.path()))
-        .hint("/openapi.json lists every call")
+    Problem::new(StatusCode::NOT_FOUND, "path_not_found", format!("there is no route {}", uri.path()))
+        .hint("/openapi.json lists all routes")
 }
 
 async fn unknown_method(method: axum::http::Method, uri: axum::http::Uri) -> Problem {
-    let detail = format!("{} cannot be called with {method}", uri.path());
-    Problem::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", detail).hint("/openapi.json lists every call")
+    let detail = format!("{} does not support the method {method}", uri.path());
+    Problem::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", detail).hint("/openapi.json lists all routes")
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Nodes: who is there, and what operators say about them.
+//! Routes to list, cordon and drain nodes.
 
 use std::collections::BTreeMap;
 
@@ -13,13 +13,13 @@ use super::{
     views::{CordonView, DeadNodeView, NodePage, NodeView, cordon_word},
 };
 
-/// All nodes, as of one revision.
+/// Lists all nodes, at a single revision of the store.
 #[utoipa::path(get, path = "/v1/nodes", tag = "nodes", operation_id = "list_nodes", responses((status = 200, body = NodePage)))]
 pub(super) async fn list(State(app): State<Shared>) -> Json<NodePage> {
     Json(page(&app).await)
 }
 
-/// One node.
+/// Returns one node.
 #[utoipa::path(get, path = "/v1/nodes/{name}", tag = "nodes", operation_id = "read_node", params(("name" = String, Path)),
     responses((status = 200, body = NodeView), (status = 404, body = ProblemView)))]
 pub(super) async fn read(State(app): State<Shared>, Path(name): Path<String>) -> Result<Json<NodeView>, Problem> {
@@ -28,21 +28,21 @@ pub(super) async fn read(State(app): State<Shared>, Path(name): Path<String>) ->
     found.map(Json).ok_or_else(|| Refusal::NotFound { what: "node", name: name.to_string() }.into())
 }
 
-/// Takes no further flows and hands over what it has.
+/// Drains a node: it gets no new flows, and hands over its current flows to other nodes.
 #[utoipa::path(post, path = "/v1/nodes/{name}/drain", tag = "nodes", operation_id = "drain_node", params(("name" = String, Path)),
     responses((status = 200, body = CordonView), (status = 404, body = ProblemView)))]
 pub(super) async fn drain(state: State<Shared>, name: Path<String>) -> Result<Json<CordonView>, Problem> {
     say(state, name, Some(Cordon::Draining)).await
 }
 
-/// Takes no further flows; keeps what it has.
+/// Cordons a node: it gets no new flows, but keeps its current flows.
 #[utoipa::path(post, path = "/v1/nodes/{name}/cordon", tag = "nodes", operation_id = "cordon_node", params(("name" = String, Path)),
     responses((status = 200, body = CordonView), (status = 404, body = ProblemView)))]
 pub(super) async fn cordon(state: State<Shared>, name: Path<String>) -> Result<Json<CordonView>, Problem> {
     say(state, name, Some(Cordon::Cordoned)).await
 }
 
-/// Takes flows again.
+/// Ends a cordon or drain, so that the node can get flows again.
 #[utoipa::path(post, path = "/v1/nodes/{name}/uncordon", tag = "nodes", operation_id = "uncordon_node", params(("name" = String, Path)),
     responses((status = 200, body = CordonView), (status = 404, body = ProblemView)))]
 pub(super) async fn uncordon(state: State<Shared>, name: Path<String>) -> Result<Json<CordonView>, Problem> {
@@ -74,7 +74,7 @@ async fn page(app: &Shared) -> NodePage {
     }
     for flow in snapshot.flows(now, None) {
         let Some(held) = flow.held() else { continue };
-        // A holder whose session has ended is shown for as long as flows are still with it.
+        // A node whose session has ended is listed for as long as flows are still assigned to it.
         let node = nodes.entry(&held.node).or_insert_with(|| NodeView::gone(&held.node));
         node.flows += 1;
         node.weight += flow.record.value.document.placement.weight.unsigned_abs();
@@ -83,7 +83,7 @@ async fn page(app: &Shared) -> NodePage {
     for (name, node) in &mut nodes {
         node.coordinator = records.has_office(name);
         node.raft_leader = raft.leader.as_deref() == Some(name.as_str());
-        // Without a quorum no session ends, not even that of a node which is gone.
+        // Sessions cannot expire without a quorum, so a dead node may still have one.
         let life = records.nodes.get(*name).filter(|node| !node.value.suspected);
         let processors = life.and_then(|life| snapshot.statuses().processors(name, life.session(), now));
         node.busy_percent = processors.map(|processors| processors.busy() / 10);
@@ -92,7 +92,7 @@ async fn page(app: &Shared) -> NodePage {
         }
     }
     let mut dead = DeadNodeView::all(&cluster, &snapshot, app.backend.me(), now);
-    // Without a quorum a dead voter keeps its session, and is listed with that.
+    // Without a quorum a dead voter keeps its session, so it is listed under `nodes` rather than `dead`.
     for node in nodes.values_mut().filter(|node| node.session.is_some()) {
         if let Some(at) = dead.iter().position(|dead| dead.name == node.name) {
             dead.remove(at);

@@ -1,5 +1,5 @@
-//! The OpenAPI document, generated from the handlers and the view types; the flow document's own
-//! schema is put into it.
+//! The OpenAPI document, generated from the handlers and view types. It embeds the JSON Schemas of flow and catalog
+//! documents.
 
 use std::sync::OnceLock;
 
@@ -10,7 +10,7 @@ use axum::{
 use serde_json::{Map, Value, json};
 use utoipa::openapi::{Ref, RefOr, schema::Schema};
 
-/// The whole document.
+/// Returns the complete OpenAPI document.
 pub fn document() -> Value {
     let (_, api) = super::documented().split_for_parts();
     let mut document = serde_json::to_value(&api).unwrap_or_default();
@@ -18,7 +18,8 @@ pub fn document() -> Value {
         "title": "Tenure",
         "version": env!("CARGO_PKG_VERSION"),
         "license": { "name": "Apache-2.0" },
-        "description": "Keeps every feed running on exactly one node of a cluster. Errors are application/problem+json with a stable code.",
+        "description": "Tenure keeps every feed running on exactly one node of a cluster. Errors are returned as \
+            application/problem+json with a stable code.",
     });
     for call in document["paths"].as_object_mut().into_iter().flat_map(Map::values_mut).filter_map(Value::as_object_mut)
     {
@@ -34,13 +35,14 @@ pub fn document() -> Value {
     document
 }
 
-/// A call that changes something may be repeated under one key.
+/// Adds the `Idempotency-Key` header parameter to an operation that makes changes.
 fn repeatable(operation: &mut Value) {
     let key = json!({
         "name": "Idempotency-Key",
         "in": "header",
         "required": false,
-        "description": "The same call with the same key, sent again to the same server, gets the first answer again.",
+        "description": "Makes a retry safe: if the same request is sent again to the same server with the same key, the \
+            server replays its first response.",
         "schema": { "type": "string", "minLength": 1, "maxLength": super::idempotency::KEY_MAX },
     });
     match operation["parameters"].as_array_mut() {
@@ -49,29 +51,29 @@ fn repeatable(operation: &mut Value) {
     }
 }
 
-/// The JSON Schema of a flow document.
+/// Returns the JSON Schema of a flow document.
 pub fn flow_schema() -> Value {
     serde_json::to_value(schemars::schema_for!(tenure_core::flow::Document)).unwrap_or_default()
 }
 
-/// The JSON Schema of a catalog.
+/// Returns the JSON Schema of a catalog document.
 pub fn catalog_schema() -> Value {
     serde_json::to_value(schemars::schema_for!(tenure_core::catalog::CatalogDocument)).unwrap_or_default()
 }
 
-/// Points at the flow document's schema.
+/// Returns a reference to the flow document's schema.
 pub(super) fn flow_ref() -> RefOr<Schema> {
     RefOr::Ref(Ref::new("#/components/schemas/Flow"))
 }
 
-/// Answers `/openapi.json`.
+/// Serves `/openapi.json`.
 pub(super) async fn answer() -> Response {
     static TEXT: OnceLock<String> = OnceLock::new();
     let text = TEXT.get_or_init(|| document().to_string());
     ([(header::CONTENT_TYPE, "application/json")], text.as_str()).into_response()
 }
 
-/// Moves the schema's own definitions among the document's.
+/// Adds `schema` to the OpenAPI schemas under the name `kind`, and each of its `$defs` as `kind.NAME`.
 fn embed(schemas: &mut Map<String, Value>, kind: &str, mut schema: Value) {
     repoint(&mut schema, kind);
     let parts = schema.as_object_mut().and_then(|object| {

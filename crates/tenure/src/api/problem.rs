@@ -1,5 +1,5 @@
-//! Errors as `application/problem+json` (RFC 9457): a stable code, what was or was not changed,
-//! and what to do.
+//! Error responses as `application/problem+json` (RFC 9457). Each has a stable code, states whether anything was
+//! changed, and may suggest what to do.
 
 use std::ops::Deref;
 
@@ -13,49 +13,49 @@ use utoipa::ToSchema;
 use super::backend::Refusal;
 use crate::documents::Mistake;
 
-/// An error. It travels through every handler, so it is one word long.
+/// An API error. It is boxed to keep the `Result` of every handler small.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Problem(Box<ProblemView>);
 
-/// An error, as it is sent.
+/// An error response (RFC 9457).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 #[schema(as = Problem)]
 pub struct ProblemView {
-    /// `urn:tenure:problem:` and the code.
+    /// The problem type: `urn:tenure:problem:` followed by the code.
     #[serde(rename = "type")]
     pub kind: String,
-    /// The code in words.
+    /// The code, with spaces instead of underscores.
     pub title: String,
-    /// The HTTP status.
+    /// The HTTP status code.
     pub status: u16,
-    /// Stable and machine-readable, such as `flow_not_found`.
+    /// A stable, machine-readable error code, such as `flow_not_found`.
     pub code: String,
-    /// What went wrong here, for people.
+    /// A human-readable description of the error.
     pub detail: String,
-    /// What was or was not changed.
+    /// States whether the request changed anything, for example `nothing was changed`.
     pub changed: String,
-    /// What to do about it.
+    /// A suggestion for fixing the error.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
-    /// The revision that the record has, where a condition on it failed.
+    /// The record's current revision, if the request failed an `If-Match` or `If-None-Match` precondition.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
-    /// Everything that is wrong with a document, with its place.
+    /// All errors found in the submitted document, each with its location.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub mistakes: Vec<String>,
-    /// After how many seconds to try again; sent as `Retry-After`.
+    /// The number of seconds to wait before retrying, sent as the `Retry-After` header.
     #[serde(skip)]
     pub retry_after: Option<u32>,
 }
 
-/// Said of everything that failed before it began.
+/// The `changed` text for a request that failed before it changed anything.
 pub const NOTHING: &str = "nothing was changed";
-/// Said where the answer of the store was lost.
-pub const PERHAPS: &str = "it may or may not have been changed; read before repeating";
+/// The `changed` text for a request whose outcome is unknown because a response was lost.
+pub const PERHAPS: &str = "the request may or may not have taken effect; check the current state before retrying";
 
 impl Problem {
-    /// A problem that changed nothing. The title follows from the code.
+    /// Creates an error for a request that changed nothing. The title is derived from the code.
     pub fn new(status: StatusCode, code: &str, detail: impl Into<String>) -> Problem {
         Problem(Box::new(ProblemView {
             kind: format!("urn:tenure:problem:{code}"),
@@ -71,28 +71,28 @@ impl Problem {
         }))
     }
 
-    /// Adds what to do.
+    /// Adds a suggestion for fixing the error.
     #[must_use]
     pub fn hint(mut self, hint: impl Into<String>) -> Problem {
         self.0.hint = Some(hint.into());
         self
     }
 
-    /// Says what was changed, where that is not nothing.
+    /// Describes the changes that the request made before it failed.
     #[must_use]
     pub fn changed(mut self, changed: impl Into<String>) -> Problem {
         self.0.changed = changed.into();
         self
     }
 
-    /// Says when to try again.
+    /// Sets the `Retry-After` delay.
     #[must_use]
     pub fn retry_after(mut self, seconds: u32) -> Problem {
         self.0.retry_after = Some(seconds);
         self
     }
 
-    /// A document that is wrong.
+    /// Creates the error for an invalid document.
     pub fn bad_document(mistakes: &[Mistake]) -> Problem {
         let detail = match mistakes {
             [one] => one.to_string(),
@@ -104,32 +104,36 @@ impl Problem {
         problem.hint("`tenure schema flow` prints the schema; `tenure check FILE` checks a file")
     }
 
-    /// A name that breaks its rule.
+    /// Creates the error for an invalid name or ID.
     pub fn bad_name(error: &tenure_core::id::BadName) -> Problem {
         Problem::new(StatusCode::BAD_REQUEST, "bad_name", error.to_string())
     }
 
-    /// A token that is good for something else.
+    /// Creates the error for a valid API token that does not grant access to `wanted`.
     pub fn wrong_token(token: &str, wanted: &str) -> Problem {
-        Problem::new(StatusCode::FORBIDDEN, "wrong_token", format!("the token {token} is not for {wanted}"))
-            .hint("`tenure token --help` says which tokens there are")
+        Problem::new(
+            StatusCode::FORBIDDEN,
+            "wrong_token",
+            format!("the API token {token} does not grant access to {wanted}"),
+        )
+        .hint("`tenure token --help` describes the kinds of API token")
     }
 
-    /// The same call may succeed in a second.
+    /// Creates a 503 error that asks the client to retry in one second.
     pub fn not_now(code: &str, detail: impl Into<String>) -> Problem {
         Problem::new(StatusCode::SERVICE_UNAVAILABLE, code, detail).retry_after(1)
     }
 
-    /// No server can be reached, or none takes writes.
+    /// Creates the error for when no server is reachable or accepts writes.
     pub fn unavailable(detail: impl Into<String>) -> Problem {
         Problem::not_now("cluster_unavailable", detail)
-            .hint("running flows go on; try again, and see `tenure cluster status`")
+            .hint("running flows continue; retry, and check `tenure cluster status`")
     }
 
-    /// A body that is longer than allowed.
+    /// Creates the error for a body that exceeds `limit` bytes.
     pub fn too_large(limit: usize) -> Problem {
         let mib = limit / (1024 * 1024);
-        Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "body_too_large", format!("the body is longer than {mib} MiB"))
+        Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "body_too_large", format!("the body is larger than {mib} MiB"))
     }
 }
 
@@ -152,27 +156,31 @@ impl From<Refusal> for Problem {
                     _ => "tenure flow ls",
                 };
                 Problem::new(StatusCode::NOT_FOUND, &format!("{what}_not_found"), detail)
-                    .hint(format!("`{list}` lists what is there"))
+                    .hint(format!("`{list}` lists the existing ones"))
             }
             Refusal::Stale { now } => {
                 let mut problem = Problem::new(StatusCode::PRECONDITION_FAILED, "stale_revision", detail);
                 problem.0.revision = Some(now.0);
-                problem.hint("read it again and decide anew")
+                problem.hint("read the record again, and retry with its current revision if the change still applies")
             }
             Refusal::Raced => Problem::new(StatusCode::CONFLICT, "raced", detail).hint("try again").retry_after(1),
-            Refusal::OlderNode(unread) => Problem::new(StatusCode::CONFLICT, "older_node", detail)
-                .hint(format!("upgrade every node to release {} or later, or leave it out until then", unread.since)),
+            Refusal::OlderNode(unread) => Problem::new(StatusCode::CONFLICT, "older_node", detail).hint(format!(
+                "upgrade every node to release {} or later, or do not use this feature until then",
+                unread.since
+            )),
             Refusal::Owned(_) => Problem::new(StatusCode::CONFLICT, "owned", detail)
-                .hint("`tenure flow suspend` stops it, whatever its row says"),
-            Refusal::Transfer => Problem::new(StatusCode::CONFLICT, "owned", detail)
-                .hint("without the control plane: POST /dataflows/ID/terminate at dps.listen"),
+                .hint("`tenure flow suspend` stops the flow regardless of its catalog row"),
+            Refusal::Transfer => Problem::new(StatusCode::CONFLICT, "owned", detail).hint(
+                "to terminate the transfer without its control plane, send POST /dataflows/ID/terminate to \
+                 the dps.listen address",
+            ),
             Refusal::Unreadable(_) => Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "list_unreadable", detail),
             Refusal::NotNow(_) => Problem::new(StatusCode::CONFLICT, "not_now", detail),
             Refusal::Invalid(_) => Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "invalid", detail),
             Refusal::Unavailable(_) => Problem::unavailable(detail),
             Refusal::Unknown(_) => Problem::new(StatusCode::GATEWAY_TIMEOUT, "outcome_unknown", detail)
                 .changed(PERHAPS)
-                .hint("every call can be repeated: what is already so stays so"),
+                .hint("it is safe to retry: a change that has already been made is not made twice"),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The API of a cluster elsewhere, answered on this machine: a local client needs neither TLS nor a token.
+//! A local proxy for the API of a remote cluster, so that local clients need neither TLS nor an API token.
 
 use std::sync::Arc;
 
@@ -22,7 +22,8 @@ struct Elsewhere {
     client: Client,
 }
 
-/// Everything that is asked goes to `server`. The `client` has what that wants to see, and follows no redirect.
+/// Returns a router that forwards every request to `server`. `client` must carry the credentials that the server
+/// requires, and must not follow redirects.
 pub fn router(server: Url, client: Client) -> Router {
     Router::new()
         .fallback(forward)
@@ -42,9 +43,9 @@ async fn forward(State(there): State<Arc<Elsewhere>>, request: Request) -> Resul
     let mut answer = match pass(call, &parts.headers, body, CHANGE_PATIENCE).await {
         Ok(answer) => answer,
         Err(lost) if lost.sent => return Err(lost.problem(there.server.as_str())),
-        Err(lost) => return Err(Problem::unavailable(format!("{} cannot be reached: {}", there.server, lost.why))),
+        Err(lost) => return Err(Problem::unavailable(format!("cannot reach {}: {}", there.server, lost.why))),
     };
-    // What is at another node is here, too; there the caller would need a token.
+    // Rewrite redirects to point at this proxy, because the caller would need an API token at the other node.
     let location = answer.headers().get(header::LOCATION).and_then(|location| location.to_str().ok()?.parse().ok());
     let here = location.as_ref().and_then(Uri::path_and_query).map(|path| HeaderValue::from_str(path.as_str()));
     if let Some(Ok(here)) = here {

@@ -1,4 +1,4 @@
-//! Readiness means that the node which this one replaces may stop now.
+//! The readiness check. In a rolling update, a node is ready once the node that it replaces can safely stop.
 
 use std::sync::{
     Arc,
@@ -16,12 +16,12 @@ use utoipa::IntoParams;
 
 use super::problem::Problem;
 
-/// What the rest of the process reports to `/readyz`. Clones share it.
+/// The health information that the rest of the process publishes for `/readyz`. Clones share the same state.
 #[derive(Clone, Debug, Default)]
 pub struct NodeHealth {
-    /// Why the node is not in a cluster yet. Empty if that is not known.
+    /// The reason why the node has not joined a cluster yet, or an empty string if it is unknown.
     pub waiting: watch::Sender<String>,
-    /// The latest results of the node's checks.
+    /// The latest results of the node's self-checks.
     pub self_check: watch::Sender<Option<SelfCheck>>,
     has_been_ready: Arc<AtomicBool>,
 }
@@ -29,21 +29,21 @@ pub struct NodeHealth {
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(super) struct ReadyQuery {
-    /// For platforms that replace a container which fails its only health check. Once the node has been ready, only a
-    /// fault of the node itself fails the check. An outage of the store does not.
+    /// For platforms that have a single health check and replace a container that fails it. If true, once the node has
+    /// been ready, only a fault in the node itself fails the check; an outage of the store does not.
     #[serde(default)]
     once: bool,
 }
 
 impl ReadyQuery {
-    /// Probes add parameters of their own, so none is an error.
+    /// Parses the query. It never fails, because health probes add parameters of their own.
     pub(super) fn of(uri: &Uri) -> ReadyQuery {
         Query::try_from_uri(uri).map_or(ReadyQuery { once: false }, |Query(query)| query)
     }
 }
 
 impl NodeHealth {
-    /// Combines the node's checks with its standing in the cluster.
+    /// Decides whether the node is ready, from its self-checks and its cluster membership.
     pub(super) fn judge(&self, in_cluster: Result<(), String>, query: &ReadyQuery) -> Result<(), Problem> {
         let self_check = self.self_check.borrow().clone().unwrap_or_default();
         if let Some(failure) = self_check.own_fault() {
@@ -51,7 +51,10 @@ impl NodeHealth {
         }
         let undecided =
             self_check.failures.iter().find(|failure| failure.is_from_start).map(|Failure { flow, reason, .. }| {
-                format!("the check of flow {flow} fails on this node ({reason}); waiting for other nodes to repeat it")
+                format!(
+                    "the self-check for flow {flow} fails on this node ({reason}); waiting for other nodes to \
+                     run the same check"
+                )
             });
         match in_cluster.err().or(undecided) {
             None => self.has_been_ready.store(true, Ordering::Relaxed),
@@ -61,7 +64,7 @@ impl NodeHealth {
         Ok(())
     }
 
-    /// The response to every request before the node is in a cluster.
+    /// Returns the error that every request gets until the node has joined a cluster.
     pub(super) fn not_in_a_cluster(&self) -> Problem {
         match self.waiting.borrow().as_str() {
             "" => not_ready("this node is not in a cluster yet"),
@@ -70,9 +73,12 @@ impl NodeHealth {
     }
 }
 
-/// Describes a node's own fault, after the words that name the node.
+/// Describes a fault in a node, as a phrase to follow the node's name.
 pub(super) fn own_fault(Failure { flow, reason, .. }: &Failure) -> String {
-    format!("cannot run flow {flow}, although other nodes can ({reason}); it gives back such flows and takes no others")
+    format!(
+        "cannot run flow {flow}, although other nodes can ({reason}); it releases the affected flows and accepts \
+         no new ones"
+    )
 }
 
 fn not_ready(why: &str) -> Problem {

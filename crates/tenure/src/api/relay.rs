@@ -1,5 +1,6 @@
-//! The API of a node that does not know the cluster's state: every call goes to a server, in turn
-//! until one answers. Nothing is decided here and nothing is kept. Where none does, it still tells of its own flows.
+//! The API of a worker, which does not have the cluster state. Each request is relayed to the servers in turn until one
+//! responds; the worker makes no decisions and caches nothing. If no server responds, the worker still serves reads of
+//! its own flows.
 
 use std::{sync::Arc, time::Duration};
 
@@ -39,10 +40,10 @@ use crate::identity::{
 };
 use crate::read_model::ReadModel;
 
-/// Where the servers' APIs answer (`host:port`), the most promising first.
+/// A function that returns the servers' API addresses (`host:port`), in the order in which to try them.
 pub type Servers = Arc<dyn Fn() -> BoxFuture<'static, Vec<String>> + Send + Sync>;
 
-/// What a worker's API needs.
+/// The state of a worker's API.
 pub struct Relay {
     name: NodeName,
     servers: Servers,
@@ -52,21 +53,22 @@ pub struct Relay {
     neighbours: NeighbourClients,
 }
 
-/// What the node itself knows of a flow that it holds, and when.
+/// A function that returns this node's local view of a flow that it holds, together with the current time.
 pub type OwnFlows = Arc<dyn Fn(FlowId) -> BoxFuture<'static, Option<(Moment, ReadModel)>> + Send + Sync>;
 
-/// Whether the node can do its work, and why not if it cannot.
+/// A function that succeeds if the node is ready, and otherwise returns the reason.
 pub type Readiness = Arc<dyn Fn() -> Result<(), String> + Send + Sync>;
 
-/// A server that does not say within this that it lives is passed over.
+/// Maximum time for a server to respond to a liveness check before it is skipped.
 const CONNECT_PATIENCE: Duration = Duration::from_secs(1);
-/// A server that does not begin to answer a read within this is passed over (it may be frozen).
+/// Maximum time for a server to start responding to a read before it is skipped, since it may be frozen.
 const READ_PATIENCE: Duration = Duration::from_secs(3);
-/// A change may wait for a flow to stop, and a bulk apply for ten thousand commits.
+/// Maximum time for a server to respond to a change. It is long because a change may wait for a flow to stop, or for
+/// the ten thousand commits of a bulk apply.
 pub(super) const CHANGE_PATIENCE: Duration = Duration::from_secs(120);
-/// Marks a call that was relayed once, so that it is never sent in circles.
+/// The header that marks a relayed request, so that it is never relayed in a loop.
 const RELAYED: HeaderName = HeaderName::from_static("tenure-relayed");
-/// Headers that belong to one connection only.
+/// Hop-by-hop headers, which apply to a single connection and are not forwarded.
 const HOP_BY_HOP: [HeaderName; 8] = [
     header::CONNECTION,
     header::HOST,
@@ -79,7 +81,7 @@ const HOP_BY_HOP: [HeaderName; 8] = [
 ];
 
 impl Relay {
-    /// A relay that asks `servers` for their addresses with each call.
+    /// Creates a relay that calls `servers` on every request to get the current addresses.
     pub fn new(
         name: NodeName,
         servers: Servers,
@@ -92,7 +94,7 @@ impl Relay {
     }
 }
 
-/// The API of a worker.
+/// Returns the router for a worker's API.
 pub fn router(relay: Relay, settings: &ApiSettings) -> Router {
     let node = settings.health.clone();
     Router::new()
@@ -126,11 +128,11 @@ const OWN_WORD_AFTER: Duration = Duration::from_secs(2);
 
 async fn forward(State(relay): State<Arc<Relay>>, request: Request) -> Response {
     if request.headers().contains_key(RELAYED) {
-        let detail = format!("{} is no server; the call was relayed to it by mistake", relay.name);
+        let detail = format!("the request was relayed to {}, which is a worker and not a server", relay.name);
         return Problem::unavailable(detail).into_response();
     }
     let path = Some(request.uri().path().to_owned()).filter(|_| request.method() == Method::GET);
-    // Servers that are frozen take long to fail.
+    // Frozen servers take a long time to time out, so fall back to the local view after a delay.
     let meanwhile = async {
         tokio::time::sleep(OWN_WORD_AFTER).await;
         relay.own_word(path.clone()).await
@@ -145,14 +147,14 @@ async fn forward(State(relay): State<Arc<Relay>>, request: Request) -> Response 
     }
 }
 
-/// A body that can be sent again, or one that can be sent once.
+/// A request body that is either buffered and can be resent, or streamed and can be sent only once.
 enum Load {
     Kept(axum::body::Bytes),
     Stream(Body),
 }
 
 impl Relay {
-    /// The answer to a question about a flow that runs here.
+    /// Responds from local state to a read of a flow that runs on this node. Returns `None` for any other path.
     async fn own_word(&self, path: Option<String>) -> Option<Response> {
         let (call, id) =
             path.as_deref()?.rsplit_once('/').filter(|(call, _)| ["/v1/flows", "/v1/locate"].contains(call))?;
@@ -185,8 +187,8 @@ impl Relay {
         match load {
             Load::Kept(bytes) => {
                 for server in &servers {
-                    // A frozen server still accepts the connection, and a change sent to it is lost to
-                    // us: ask whether it lives first.
+                    // A frozen server still accepts connections, and the outcome of a change sent to it would be
+                    // unknown, so check that it is alive first.
                     if guard::changes(&parts.method) && !self.answers(server).await {
                         continue;
                     }
@@ -194,7 +196,7 @@ impl Relay {
                         self.send(server, &parts.method, &parts.uri, &parts.headers, bytes.clone().into(), caller);
                     match send.await {
                         Ok(answer) => return Ok(answer),
-                        // Nothing was sent, or what was sent can be repeated.
+                        // Try the next server if nothing was sent, or if the request is a read.
                         Err(Lost { sent: false, .. }) => (),
                         Err(_) if !guard::changes(&parts.method) => (),
                         Err(lost) => return Err(lost.problem(server)),
@@ -211,11 +213,11 @@ impl Relay {
                 }
             }
         }
-        let asked = if servers.is_empty() { "none is known".to_owned() } else { servers.join(", ") };
-        Err(Problem::unavailable(format!("no server answers {} ({asked})", self.name)))
+        let asked = if servers.is_empty() { "no servers are known".to_owned() } else { servers.join(", ") };
+        Err(Problem::unavailable(format!("worker {} cannot reach any server ({asked})", self.name)))
     }
 
-    /// A stream can be sent once, so it is sent only where somebody answers.
+    /// Returns whether `server` responds to a liveness check. Used before sending a request that cannot be resent.
     async fn answers(&self, server: &str) -> bool {
         let Ok(call) = self.neighbours.call(Method::GET, server, "/healthz", None) else { return false };
         call.timeout(CONNECT_PATIENCE).send().await.is_ok_and(|answer| answer.status().is_success())
@@ -238,7 +240,7 @@ impl Relay {
     }
 }
 
-/// Calls in the caller's place, with what it said, and gives it the answer as it comes.
+/// Forwards a request with the caller's headers, and streams the response back.
 pub(super) async fn pass(
     call: RequestBuilder,
     said: &HeaderMap,
@@ -246,13 +248,13 @@ pub(super) async fn pass(
     patience: Duration,
 ) -> Result<Response, Lost> {
     let mut said = without_hop_by_hop(said);
-    // The page's origin was judged before, and so was the token.
+    // The origin and the API token were already checked on this node.
     said.remove(header::ORIGIN);
     said.remove(header::AUTHORIZATION);
     let answer = match tokio::time::timeout(patience, call.headers(said).body(body).send()).await {
         Ok(Ok(answer)) => answer,
         Ok(Err(error)) => return Err(Lost { sent: !error.is_connect(), why: innermost(&error) }),
-        Err(_) => return Err(Lost { sent: true, why: format!("nothing came within {patience:?}") }),
+        Err(_) => return Err(Lost { sent: true, why: format!("no response within {patience:?}") }),
     };
     let headers = without_hop_by_hop(answer.headers());
     Ok((answer.status(), headers, Body::from_stream(answer.bytes_stream())).into_response())
@@ -263,18 +265,18 @@ fn without_hop_by_hop(headers: &HeaderMap) -> HeaderMap {
     kept.map(|(name, value)| (name.clone(), value.clone())).collect()
 }
 
-/// A call that was not answered.
+/// The error for a forwarded request that got no response.
 pub(super) struct Lost {
-    /// False if it certainly never reached the server.
+    /// Whether the request may have reached the server.
     pub(super) sent: bool,
     pub(super) why: String,
 }
 
 impl Lost {
     pub(super) fn problem(&self, server: &str) -> Problem {
-        let detail = format!("the answer of server {server} was lost: {}", self.why);
+        let detail = format!("the response from server {server} was lost: {}", self.why);
         Problem::new(StatusCode::GATEWAY_TIMEOUT, "outcome_unknown", detail)
             .changed(PERHAPS)
-            .hint("every call can be repeated: what is already so stays so")
+            .hint("it is safe to retry: a change that has already been made is not made twice")
     }
 }

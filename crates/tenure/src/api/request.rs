@@ -1,4 +1,4 @@
-//! What handlers read of a request, refused in the API's own words.
+//! Extracts paths, queries and bodies from requests, and reports failures as API errors.
 
 use std::time::Duration;
 
@@ -17,16 +17,16 @@ use tokio::{
 
 use super::{BODY_MAX, BULK_MAX, problem::Problem};
 
-/// A body has this long to arrive.
+/// Maximum time for a request body to arrive.
 pub(super) const BODY_TIMEOUT: Duration = Duration::from_secs(60);
-/// So much of a body is read whatever else is arriving.
+/// Number of bytes of each body that can be read without reserving memory, however busy the server is.
 const FREE_BYTES: usize = 16 * 1024;
 
-/// The memory for the rest of all bodies that this process holds, but for those of `ingest`, which have their own. A
-/// permit is a byte.
+/// The memory budget for all request bodies in this process, beyond `UNRESERVED_BYTES` each. One permit is one byte.
+/// `ingest` uploads have a separate budget.
 static BODY_MEMORY: Semaphore = Semaphore::const_new(2 * BULK_MAX + BULK_MAX / 2);
 
-/// A body keeps its memory reserved for as long as it exists.
+/// A buffered body, which holds its memory reservation until it is dropped.
 struct Reserved {
     bytes: Vec<u8>,
     permits: Option<SemaphorePermit<'static>>,
@@ -38,10 +38,10 @@ impl AsRef<[u8]> for Reserved {
     }
 }
 
-/// Reserves memory for a part of a body that has `length` bytes with it.
+/// Grows the reservation `held` to cover a body of `length` bytes.
 pub(super) fn reserve(held: &mut Option<SemaphorePermit<'static>>, length: usize) -> Result<(), Problem> {
     let needed = length.saturating_sub(FREE_BYTES + held.as_ref().map_or(0, SemaphorePermit::num_permits));
-    let busy = |_| Problem::not_now("busy", "too many large bodies are arriving; send it again");
+    let busy = |_| Problem::not_now("busy", "too many large requests are in progress; retry later");
     let more = BODY_MEMORY.try_acquire_many(needed as u32).map_err(busy)?;
     match held {
         Some(held) => held.merge(more),
@@ -50,7 +50,7 @@ pub(super) fn reserve(held: &mut Option<SemaphorePermit<'static>>, length: usize
     Ok(())
 }
 
-/// A query string; a parameter that does not exist is refused.
+/// Extracts the query string, and rejects invalid or unknown parameters.
 pub(super) struct Params<T>(pub(super) T);
 
 impl<S: Sync, T: DeserializeOwned> FromRequestParts<S> for Params<T> {
@@ -63,7 +63,7 @@ impl<S: Sync, T: DeserializeOwned> FromRequestParts<S> for Params<T> {
     }
 }
 
-/// A part of the path.
+/// Extracts a path parameter.
 pub(super) struct Path<T>(pub(super) T);
 
 impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for Path<T> {
@@ -76,22 +76,22 @@ impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for Path<T>
     }
 }
 
-/// A flow's id out of a path.
+/// Parses a flow ID from a path.
 pub(super) fn flow_id(given: &str) -> Result<FlowId, Problem> {
     FlowId::new(given).map_err(|error| Problem::bad_name(&error))
 }
 
-/// A node's name out of a path.
+/// Parses a node name from a path.
 pub(super) fn node_name(given: &str) -> Result<NodeName, Problem> {
     NodeName::new(given).map_err(|error| Problem::bad_name(&error))
 }
 
-/// A whole body of ordinary length.
+/// Reads a complete body, up to the default size limit.
 pub(super) async fn body(body: Body) -> Result<Bytes, Problem> {
     body_up_to(body, BODY_MAX).await
 }
 
-/// A whole body of up to `limit` bytes.
+/// Reads a complete body of up to `limit` bytes.
 pub(super) async fn body_up_to(body: Body, limit: usize) -> Result<Bytes, Problem> {
     let declared = body.size_hint().upper().and_then(|length| usize::try_from(length).ok()).unwrap_or(limit);
     let read = async {
@@ -103,7 +103,7 @@ pub(super) async fn body_up_to(body: Body, limit: usize) -> Result<Bytes, Proble
             }
             reserve(&mut all.permits, all.bytes.len() + part.len())?;
             if part.len() > all.bytes.capacity() - all.bytes.len() {
-                // Doubling alone could take twice what is reserved.
+                // Grow the buffer explicitly, because `Vec`'s doubling could allocate twice the reserved memory.
                 let left = declared.min(limit).saturating_sub(all.bytes.len());
                 all.bytes.reserve_exact(all.bytes.len().min(left).max(part.len()));
             }
@@ -115,10 +115,10 @@ pub(super) async fn body_up_to(body: Body, limit: usize) -> Result<Bytes, Proble
 }
 
 pub(super) fn too_slow() -> Problem {
-    Problem::not_now("body_broken", "the body did not arrive within a minute; send smaller ones")
+    Problem::not_now("body_broken", "the body did not arrive within a minute; send smaller requests")
 }
 
-/// The same for a caller that has reserved the memory, and limits the time.
+/// Reads a complete body of up to `limit` bytes. The caller must reserve the memory and apply a timeout.
 pub(super) async fn unreserved_body(body: Body, limit: usize) -> Result<Bytes, Problem> {
     axum::body::to_bytes(body, limit).await.map_err(|error| {
         let too_long = std::error::Error::source(&error).is_some_and(|e| e.to_string().contains("length limit"));
@@ -126,18 +126,18 @@ pub(super) async fn unreserved_body(body: Body, limit: usize) -> Result<Bytes, P
     })
 }
 
-/// A body that did not arrive whole.
+/// Returns the error for a body that arrived incomplete.
 pub(super) fn broken(error: &axum::Error) -> Problem {
-    Problem::new(StatusCode::BAD_REQUEST, "body_broken", format!("the body did not arrive whole: {error}"))
+    Problem::new(StatusCode::BAD_REQUEST, "body_broken", format!("the body arrived incomplete: {error}"))
 }
 
-/// UTF-8 text.
+/// Validates a body as UTF-8.
 pub(super) fn text(bytes: &[u8]) -> Result<&str, Problem> {
     std::str::from_utf8(bytes)
         .map_err(|e| Problem::new(StatusCode::BAD_REQUEST, "not_utf8", format!("the body is not UTF-8 text: {e}")))
 }
 
-/// A small JSON body with the options of a call; an empty one means the defaults.
+/// Parses a request's options from a small JSON body. An empty body yields the defaults.
 pub(super) async fn options<T: DeserializeOwned + Default>(given: Body) -> Result<T, Problem> {
     let bytes = body(given).await?;
     if bytes.trim_ascii().is_empty() {

@@ -1,4 +1,4 @@
-//! When a stop may be answered with success: the promise that no byte enters the sink afterwards.
+//! Decides when a stop request can succeed. Success guarantees that the flow writes nothing more to its sink.
 
 use tenure_core::{
     flow::state::answers,
@@ -8,37 +8,38 @@ use tenure_core::{
 
 use crate::read_model::ClusterSnapshot;
 
-/// What became of a stop.
+/// The outcome of a stop request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Stopped {
-    /// Nothing of the flow enters its sink any more.
+    /// The flow has stopped and writes nothing more to its sink.
     Yes,
-    /// It was ended, but not on a sink's word.
+    /// The flow was stopped by force, without the sink's confirmation.
     ByForce,
-    /// Something else was wanted of the flow before it had stopped.
+    /// Another request changed the flow's desired state before it had stopped.
     Overtaken,
 }
 
-/// What the cluster state says of the stop that was committed at `revision`; none if it says nothing yet.
+/// Returns the outcome of the stop that was committed at `revision`, or `None` if it is still in progress.
 pub fn stopped(snapshot: &ClusterSnapshot, id: &FlowId, outcome: Outcome, revision: Revision) -> Option<Stopped> {
     if let Some(verdict) = snapshot.verdict(id).filter(|verdict| answers(Some(verdict), outcome, revision)) {
         return Some(if verdict.forced { Stopped::ByForce } else { Stopped::Yes });
     }
     match snapshot.records().flows.get(id) {
-        // A cluster state from before the commit still shows the former wish.
+        // A snapshot from before the commit still shows the previous desired state.
         _ if snapshot.revision() < revision => None,
         Some(flow) if flow.value.desired.outcome() == Some(outcome) => None,
         _ => Some(Stopped::Overtaken),
     }
 }
 
-/// How the flow ended that was to be forgotten by the commit at `revision`; none if it is not gone yet.
-/// If it was applied anew while it was being forgotten, the old one is gone all the same.
+/// Returns how the flow stopped that the commit at `revision` asked to delete, or `None` if it has not been deleted
+/// yet. If the flow was applied again during the deletion, the old flow still counts as deleted.
 pub fn forgotten(snapshot: &ClusterSnapshot, id: &FlowId, revision: Revision) -> Option<Stopped> {
-    // A cluster state from before the commit still shows the flow as it was.
+    // A snapshot from before the commit still shows the flow as it was.
     let gone =
         snapshot.revision() >= revision && snapshot.records().flows.get(id).is_none_or(|flow| !flow.value.forget);
-    // The verdict outlives its flow: a stop by anybody's force is not what others were promised.
+    // The stop record outlives its flow. Check it, because a stop that any caller forced lacks the guarantee that other
+    // callers expect.
     let forced = snapshot.verdict(id).is_some_and(|verdict| verdict.forced);
     gone.then_some(if forced { Stopped::ByForce } else { Stopped::Yes })
 }

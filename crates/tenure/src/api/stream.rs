@@ -1,4 +1,4 @@
-//! What happens, as it happens: server-sent events.
+//! Streams cluster events as server-sent events.
 
 use std::{collections::VecDeque, convert::Infallible, time::Duration};
 
@@ -19,23 +19,24 @@ use super::{
 };
 use crate::{calendar::Calendar, events::Event};
 
-/// A line is sent at least this often, so that a dead connection is noticed.
+/// Maximum time between lines on the stream, so that a dead connection is detected.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
 
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(super) struct EventQuery {
-    /// Only what happened after the event with this id, as far as it is kept.
+    /// Start with the events after this event ID, as far as the server still has them. IDs have the form `NODE:NUMBER`;
+    /// for example, `n1:0` replays all events that server n1 has kept.
     after: Option<String>,
-    /// Only events of this flow.
+    /// Return only events about this flow.
     flow: Option<String>,
-    /// Only events of this node.
+    /// Return only events about this node.
     node: Option<String>,
 }
 
-/// What happens, as it happens (`text/event-stream`); begins with what happens next, or after
-/// `after` / `Last-Event-ID`. Each server has its own events and its own ids.
+/// Streams events as they happen (`text/event-stream`). The stream starts with the next event, or after the event given
+/// in `after` or `Last-Event-ID`. Each server has its own events and event IDs.
 #[utoipa::path(get, path = "/v1/events", tag = "cluster", operation_id = "follow_events", params(EventQuery),
     responses((status = 200, body = EventView, content_type = "text/event-stream")))]
 pub(super) async fn events(
@@ -45,7 +46,7 @@ pub(super) async fn events(
 ) -> Sse<impl Stream<Item = Result<Frame, Infallible>>> {
     let latest = app.backend.read_model().events().latest();
     let asked = query.after.clone().or_else(|| Some(headers.get("last-event-id")?.to_str().ok()?.to_owned()));
-    // An id of another server says nothing here, nor does one of this server's earlier life.
+    // Ignore an ID from another server, and one that is too high because it dates from before this server restarted.
     let newest = *latest.borrow();
     let mine = format!("{}:", app.backend.me());
     let after = asked.and_then(|id| id.strip_prefix(&mine)?.parse().ok()).filter(|n| *n <= newest).unwrap_or(newest);

@@ -204,7 +204,7 @@ async fn a_stop_that_is_not_reached_is_said_and_the_wish_is_kept() {
     assert_eq!(response.headers()[header::CONTENT_TYPE], "application/problem+json");
     let (status, problem) = json(response).await;
     assert_eq!((status, problem["code"].as_str()), (504, Some("stop_pending")));
-    assert!(problem["changed"].as_str().unwrap().contains("the work goes on"));
+    assert!(problem["changed"].as_str().unwrap().contains("the stop is still in progress"));
     assert_eq!(call(&router, "GET", "/v1/flows/a", "").await.1["state"], "suspending");
 }
 
@@ -297,7 +297,7 @@ async fn a_dry_run_changes_nothing() {
     assert_eq!(backend.flows(), 1);
 }
 
-/// The nodes here name a version that tells nothing, which counts as old.
+/// The fake nodes report a version that cannot be parsed, which counts as the oldest release.
 #[tokio::test]
 async fn a_dry_run_says_what_an_older_node_could_not_read() {
     let (_backend, router) = bench();
@@ -320,7 +320,7 @@ async fn a_body_that_is_too_long_is_refused() {
     let long = vec![b' '; BODY_MAX + 1];
     let (status, problem) = call(&router, "PUT", "/v1/flows/a", long.clone()).await;
     assert_eq!((status, problem["code"].as_str()), (413, Some("body_too_large")));
-    // Without a length, too: it is counted as it comes.
+    // The limit also applies without a `Content-Length`, because the body is counted as it arrives.
     let parts = (0..40).map(|_| Ok::<_, std::io::Error>(Bytes::from(vec![b' '; 1024 * 1024])));
     let stream = || Body::from_stream(futures_util::stream::iter(parts.clone()));
     assert_eq!(call(&router, "PUT", "/v1/flows/a", stream()).await.0, 413);
@@ -334,7 +334,7 @@ async fn a_body_that_is_too_long_is_refused() {
     let (status, problem) =
         json(send_with(&router, "POST", "/v1/flows", &[("content-type", "application/x-ndjson")], body).await).await;
     assert_eq!((status, problem["code"].as_str()), (413, Some("body_too_large")));
-    assert!(backend.flows() == 0, "a chunk that was not full was not handed over");
+    assert!(backend.flows() == 0, "the partly filled chunk was not applied");
 }
 
 #[tokio::test]
@@ -362,7 +362,7 @@ async fn a_removal_by_force_answers_nobody_who_asked_without() {
     backend.behaviour().by_force = true;
     let (status, problem) = call(&router, "DELETE", "/v1/flows/a", "").await;
     assert_eq!((status, &problem["code"]), (409, &"stopped_by_force".into()), "{problem}");
-    assert_eq!(call(&router, "GET", "/v1/flows/a", "").await.0, 404, "it is gone all the same");
+    assert_eq!(call(&router, "GET", "/v1/flows/a", "").await.0, 404, "the flow is deleted anyway");
     let (status, reached) = call(&router, "DELETE", "/v1/flows/b?force=true", "").await;
     assert_eq!((status, &reached["state"]), (200, &"forgotten".into()), "{reached}");
 }
@@ -445,7 +445,7 @@ async fn a_repeated_call_with_a_key_gets_the_first_answer() {
     let again = keyed("/v1/flows/a", "a").await;
     assert_eq!((again.status().as_u16(), again.headers().contains_key("idempotency-replayed")), (201, true));
     assert_eq!(json(keyed("/v1/flows/b", "b").await).await.1["code"], "idempotency_key_reused");
-    // An answer that trying again may better is not kept.
+    // A transient error is not cached, so the retry is executed.
     backend.behaviour().down = true;
     let late = async || send_with(&router, "POST", "/v1/flows/a/suspend", &[("idempotency-key", "k2")], "").await;
     assert_eq!(late().await.status(), 503);
@@ -468,7 +468,11 @@ async fn a_key_of_one_bulk_call_does_not_answer_another() {
         backend.write(|_| Fact::Flow(FlowId::new(id).unwrap(), None));
     }
     let (status, again) = keyed(&[first.clone(), "\n".into(), second, "\n".into()]).await;
-    assert_eq!((status, &again["applied"], backend.flows()), (200, &2.into(), 0), "it is answered from memory");
+    assert_eq!(
+        (status, &again["applied"], backend.flows()),
+        (200, &2.into(), 0),
+        "the response is replayed from the cache"
+    );
     assert_eq!(keyed(&[first]).await.1["code"], "idempotency_key_reused");
 }
 
@@ -498,7 +502,7 @@ async fn events_go_on_after_the_last_one_seen() {
     let (backend, router) = bench();
     backend.elect(Some("n2"));
     backend.elect(None);
-    // Two nodes came before.
+    // The first two events are the two nodes joining.
     let response = send(&router, "GET", "/v1/events?after=n1:3", "").await;
     assert_eq!(response.headers()[header::CONTENT_TYPE], "text/event-stream");
     let first = response.into_body().into_data_stream().next().await.unwrap().unwrap();
@@ -506,7 +510,7 @@ async fn events_go_on_after_the_last_one_seen() {
     assert!(text.contains("id: n1:4") && text.contains("event: coordinator.vacant"), "{text}");
 }
 
-/// Its alerts would be silent for ever.
+/// An alert on a metric that does not exist would never fire.
 #[tokio::test]
 async fn the_manual_names_no_metric_that_is_not_there() {
     let (backend, router) = bench();
@@ -555,7 +559,7 @@ async fn who_takes_plain_text_alone_gets_the_older_format() {
     let (kind, text) = format("text/plain").await;
     assert!(kind.starts_with("text/plain; version=0.0.4") && !text.contains("# EOF"), "{kind}");
     for line in [
-        "# HELP tenure_api_calls_total Calls answered.",
+        "# HELP tenure_api_calls_total Number of API requests handled, by method, route and response status.",
         "# TYPE tenure_api_calls_total counter",
         "tenure_api_calls_total{method=\"other\",path=\"/v1/flows\",status=\"405\"} 1",
         "# TYPE tenure_cluster_nodes gauge",
@@ -582,8 +586,14 @@ async fn a_cluster_that_misses_voters_says_which_and_how_many_more_it_can_spare(
     let (_, cluster) = call(&router, "GET", "/v1/cluster", "").await;
     assert_eq!((cluster["health"].as_str(), &cluster["complaints"]), (Some("ok"), &Value::Array(vec![])));
     for (voters, complaint) in [
-        (&["n1", "n2", "n3"][..], "voter n3 is gone; 0 more may be lost before writes stop"),
-        (&["n1", "n2", "n3", "n4"], "voters n3, n4 are gone; 0 more may be lost before writes stop"),
+        (
+            &["n1", "n2", "n3"][..],
+            "voter n3 is gone; losing one more server loses quorum (running flows would continue)",
+        ),
+        (
+            &["n1", "n2", "n3", "n4"],
+            "voters n3, n4 are gone; losing one more server loses quorum (running flows would continue)",
+        ),
     ] {
         backend.behaviour().voters = voters.iter().map(|&voter| voter.to_owned()).collect();
         let (_, cluster) = call(&router, "GET", "/v1/cluster", "").await;
@@ -596,7 +606,7 @@ async fn a_cluster_that_misses_voters_says_which_and_how_many_more_it_can_spare(
     backend.add_node("n4");
     backend.behaviour().voters = ["n1", "n2", "n3", "n4", "n5"].map(str::to_owned).to_vec();
     let (_, cluster) = call(&router, "GET", "/v1/cluster", "").await;
-    assert_eq!(cluster["complaints"][0], "voter n5 is gone; 1 more may be lost before writes stop");
+    assert_eq!(cluster["complaints"][0], "voter n5 is gone; 1 more can fail without losing quorum");
 }
 
 #[tokio::test]
@@ -613,7 +623,7 @@ async fn only_a_server_that_is_gone_can_be_removed() {
     assert_eq!((status, problem["code"].as_str()), (404, Some("member_not_found")));
 }
 
-/// Every reference has its target, and the document on disk is what the code says.
+/// Checks that every `$ref` resolves, and that the checked-in document matches the one generated from the code.
 #[test]
 fn the_openapi_document_is_whole_and_checked_in() {
     let document = openapi::document();
@@ -621,7 +631,7 @@ fn the_openapi_document_is_whole_and_checked_in() {
     references(&document, &mut wanted);
     for target in &wanted {
         let pointer = target.trim_start_matches('#');
-        assert!(document.pointer(pointer).is_some(), "{target} is nowhere");
+        assert!(document.pointer(pointer).is_some(), "the reference {target} does not resolve");
     }
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../docs/openapi.json");
     let text = serde_json::to_string_pretty(&document).unwrap() + "\n";

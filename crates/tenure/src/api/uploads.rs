@@ -1,4 +1,4 @@
-//! The memory that large bodies take at one port.
+//! Limits the memory that large `ingest` request bodies use on one port.
 
 use std::{
     collections::HashMap,
@@ -15,23 +15,25 @@ use tokio::{
 
 use super::{problem::Problem, request};
 
-/// Three times the largest batch of an `http` sink.
+/// Maximum size of an `ingest` body in bytes: three times the largest batch of an `http` sink.
 pub(super) const UPLOAD_MAX: usize = 16 * 1024 * 1024;
-/// So many of the largest fit, and so many of them may be one flow's.
+/// The total memory budget, as a number of maximum-size bodies. `MAX_UPLOADS_PER_FLOW` is the share that one flow may
+/// use.
 const IN_ALL: usize = 16;
 const OF_ONE_FLOW: usize = 2;
 const ROOM_WITHIN: Duration = Duration::from_secs(5);
 
-/// A permit is a byte.
+/// The memory budgets for uploads, in total and per flow. One permit is one byte.
 pub(super) struct Uploads {
     all: Arc<Semaphore>,
     shares: Mutex<HashMap<FlowId, Arc<Semaphore>>>,
 }
 
-/// Of a flow's share, and of all. It is free again when this is dropped.
+/// Permits from the flow's budget and from the total budget. Dropping them releases the memory.
 type Room = [OwnedSemaphorePermit; 2];
 
-/// A body keeps its room for as long as it exists: it may wait for its flow after its sender has given up.
+/// A body that holds its memory reservation until it is dropped. It may stay queued for its flow after the sender has
+/// disconnected.
 struct Upload {
     bytes: Bytes,
     _room: Room,
@@ -48,14 +50,14 @@ impl Uploads {
         Uploads { all: Arc::new(Semaphore::new(IN_ALL * UPLOAD_MAX)), shares: Mutex::default() }
     }
 
-    /// Reads a body once there is room for all that it may be.
+    /// Reserves memory for the largest size that the body may have, then reads it and releases the excess.
     pub(super) async fn read(&self, flow: &FlowId, body: Body) -> Result<Bytes, Problem> {
         let most = body.size_hint().upper().unwrap_or(UPLOAD_MAX as u64);
         if most > UPLOAD_MAX as u64 {
             return Err(Problem::too_large(UPLOAD_MAX));
         }
         let Ok(Some(mut room)) = timeout(ROOM_WITHIN, self.room(flow, most as u32)).await else {
-            return Err(Problem::not_now("busy", "too many large bodies are on their way; send it again"));
+            return Err(Problem::not_now("busy", "too many large requests are in progress; retry later"));
         };
         let read = timeout(request::BODY_TIMEOUT, request::unreserved_body(body, UPLOAD_MAX));
         let bytes = read.await.map_err(|_| request::too_slow())??;
@@ -108,7 +110,7 @@ mod tests {
         let read = uploads.read(&flow(0), body).await.unwrap();
         let queued = read.clone();
         drop(read);
-        assert_eq!(taken(), [3, 3], "while a copy waits for its flow");
+        assert_eq!(taken(), [3, 3], "the memory stays reserved while a clone is queued");
         drop(queued);
         assert_eq!(taken(), [0, 0]);
         assert_eq!(uploads.read(&flow(0), vec![0; 3 * UPLOAD_MAX].into()).await.unwrap_err().status, 413);

@@ -23,7 +23,7 @@ fn secrets(text: &str) -> Secrets {
     Secrets::parse(text).unwrap()
 }
 
-/// An API that others may reach, and where it answers.
+/// Starts an API that accepts callers from other machines, and returns its address.
 async fn served(open: bool) -> String {
     served_at(open, false).await
 }
@@ -39,7 +39,7 @@ async fn served_at(open: bool, loopback_only: bool) -> String {
     addr
 }
 
-/// One who knows the cluster.
+/// Returns an HTTPS client that trusts the cluster's certificate authority.
 fn client() -> Client {
     http::client(client_of(&public_key(&secrets(SECRET)).unwrap()).unwrap()).build().unwrap()
 }
@@ -54,7 +54,7 @@ async fn code(answer: Response) -> (u16, String) {
     (status, body["code"].as_str().unwrap_or_default().to_owned())
 }
 
-/// Every route there is, with its methods.
+/// Returns every route, once for each of its methods.
 fn routes() -> Vec<(Method, String)> {
     let (_, document) = documented().split_for_parts();
     let document = serde_json::to_value(document).unwrap();

@@ -1,4 +1,4 @@
-//! A director's choice as an answer of HTTP.
+//! Turns a director's choice of service into an HTTP response.
 
 use axum::{
     Json,
@@ -21,10 +21,11 @@ use crate::{
     director::now,
 };
 
-/// So many other services of a path are named; clients refuse long heads.
+/// Maximum number of alternative services listed in `Link` headers. Clients reject very long response headers.
 const DUPLICATES_MAX: usize = 5;
 
-/// Any method, and no body is read. Path and query go on as they came.
+/// Redirects a request with any method to the service that advertises its path. The body is not read, and the path and
+/// query are passed on unchanged.
 pub(super) async fn to_service(State(live): Live, uri: Uri) -> Response {
     let (path, asked) = (uri.path(), uri.path_and_query().map_or("/", |it| it.as_str()));
     let answer = match live.table().choose(now(), path) {
@@ -41,13 +42,14 @@ pub(super) async fn to_service(State(live): Live, uri: Uri) -> Response {
                 .into_response()
         }
         Choice::Withheld(name, withheld) => not_offered(name, withheld).into_response(),
-        Choice::Unknown => {
-            Problem::not_now("not_settled", format!("this director has just started, and has not heard of {path} yet"))
-                .into_response()
-        }
+        Choice::Unknown => Problem::not_now(
+            "not_settled",
+            format!("this director has just started and has not received an advertisement for {path} yet"),
+        )
+        .into_response(),
         Choice::Nowhere => {
             Problem::new(StatusCode::NOT_FOUND, "service_not_found", format!("no service advertises {path}"))
-                .hint("`tenure director ads` lists what is there")
+                .hint("`tenure director ads` lists the advertised services")
                 .into_response()
         }
     };
@@ -69,17 +71,17 @@ pub(super) async fn to_flow(State(live): Live, Path(id): Path<String>) -> Result
             Problem::not_now("no_home", format!("flow {id} was on {node}: {}", why(withheld).1)).into_response()
         }
         Choice::Unknown | Choice::Nowhere => {
-            Problem::not_now("no_home", format!("no node says that it holds a flow {id}")).into_response()
+            Problem::not_now("no_home", format!("no node advertises a flow named {id}")).into_response()
         }
     };
     live.counters.answered(answer.status().as_u16());
     Ok(answer)
 }
 
-/// A code, and words for people.
+/// Returns the error code and a human-readable explanation of why a service is not offered.
 pub(super) fn why(withheld: Withheld<'_>) -> (&'static str, String) {
     match withheld {
-        Withheld::Silent(age) => ("silent", format!("last heard {} s ago", age.as_secs())),
+        Withheld::Silent(age) => ("silent", format!("last advertised {} s ago", age.as_secs())),
         Withheld::Downtime(left, reason) => {
             let colon = if reason.is_empty() { "" } else { ": " };
             ("downtime", format!("down for another {} min{colon}{reason}", left.as_millis().div_ceil(60_000)))
@@ -90,5 +92,5 @@ pub(super) fn why(withheld: Withheld<'_>) -> (&'static str, String) {
 fn not_offered(name: &ServiceName, withheld: Withheld<'_>) -> Problem {
     let (code, words) = why(withheld);
     let again = if let Withheld::Downtime(left, _) = withheld { left.as_secs().clamp(1, 60) } else { 5 };
-    Problem::not_now(code, format!("{name} serves it; {words}")).retry_after(again as u32)
+    Problem::not_now(code, format!("{name} serves this path but is unavailable: {words}")).retry_after(again as u32)
 }

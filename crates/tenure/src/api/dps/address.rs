@@ -1,5 +1,6 @@
-//! Addresses out of messages, judged so that a control plane hears of a wrong one at once. The code that dials judges the host
-//! again, since a name may come to mean something else; a port cannot.
+//! Validates the addresses in control plane messages, so that a bad address is reported immediately. The host is
+//! checked again on connecting, because a name may resolve differently by then. The port cannot change, so it is
+//! checked only here.
 
 use std::time::Duration;
 
@@ -9,21 +10,25 @@ use tokio::{net::lookup_host, time::timeout};
 
 use super::calls::DataPlane;
 
-/// A name that is not found by then is judged when it is dialed.
+/// Maximum time to resolve a host name. A name that takes longer is checked only on connecting.
 const RESOLVE_WITHIN: Duration = Duration::from_secs(1);
 
 impl DataPlane {
-    /// The complaint names `field`, and nothing of the URL but its host.
+    /// Checks that the data plane may connect to `url`. The error names `field`, and reveals only the URL's host or
+    /// port.
     pub(super) async fn judge(&self, field: &str, url: &str) -> Result<(), String> {
         let uri: Uri = url.parse().unwrap_or_default();
         let (Some(host), Some(scheme @ ("http" | "https"))) = (uri.host(), uri.scheme_str()) else {
-            return Err(format!("{field} is no URL that starts with https:// or http://"));
+            return Err(format!("{field} must be a URL that starts with https:// or http://"));
         };
         let (is_encrypted, reach) = (scheme == "https", Reach::public_and(&self.config.reach));
         let port = uri.port_u16().unwrap_or(if is_encrypted { 443 } else { 80 });
-        // An API on 443 takes a token, and nearly every receiver has that port.
+        // HTTPS on port 443 is always allowed: nearly every receiver uses it, and a cluster API there requires a token.
         if !(is_encrypted && port == 443) && self.is_own(port) {
-            return Err(format!("{field}: {port} is a port of this cluster's own API, peers or signaling"));
+            return Err(format!(
+                "{field}: port {port} is not allowed, because this cluster uses it for its own API, peer or \
+                 signaling traffic"
+            ));
         }
         let Ok(Ok(mut found)) = timeout(RESOLVE_WITHIN, lookup_host(format!("{host}:{port}"))).await else {
             return Ok(());
@@ -31,7 +36,10 @@ impl DataPlane {
         if found.any(|address| reach.allows(address.ip(), is_encrypted)) {
             return Ok(());
         }
-        Err(format!("{field}: {host} is out of reach; it takes https and a public address, or a network of dps.reach"))
+        Err(format!(
+            "{field}: {host} is not allowed; use https with a public address, or an address in a network listed \
+             in dps.reach"
+        ))
     }
 
     fn is_own(&self, port: u16) -> bool {

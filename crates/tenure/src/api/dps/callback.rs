@@ -1,4 +1,4 @@
-//! A notification on the wire.
+//! Sends transfer notifications to the control plane over HTTP.
 
 use axum::http::{Request, header::CONTENT_TYPE};
 use futures_util::future::BoxFuture;
@@ -12,7 +12,8 @@ use tracing::info;
 use super::message::status;
 use crate::config::DpsConfig;
 
-/// Tries a notification once. `reach` binds what a message names, and not what the operator wrote.
+/// Returns a function that makes one attempt to deliver a notification. `dps.reach` restricts callback addresses taken
+/// from messages, but not the address that the operator configured.
 pub fn sender(config: &DpsConfig) -> impl Fn(Notification) -> BoxFuture<'static, Delivery> + Send + use<> {
     let (configured, tls_ca) = (config.control_plane.clone(), config.tls_ca.clone());
     let client = HttpClient::new(if configured.is_some() { Reach::Anywhere } else { Reach::public_and(&config.reach) });
@@ -20,7 +21,7 @@ pub fn sender(config: &DpsConfig) -> impl Fn(Notification) -> BoxFuture<'static,
         let (client, base, tls_ca) = (client.clone(), configured.clone().or(callback), tls_ca.clone());
         Box::pin(async move {
             let post = async {
-                let base = base.ok_or("this server has no dps.control-plane")?;
+                let base = base.ok_or("dps.control-plane is not set on this server")?;
                 let request =
                     Request::post(format!("{base}/transfers/{}/dataflow/completed", percent::component(&transfer)));
                 let body = status(&message, &transfer, TransferState::Completed).to_string().into();
@@ -36,7 +37,7 @@ pub fn sender(config: &DpsConfig) -> impl Fn(Notification) -> BoxFuture<'static,
                 Ok(status) => (Delivery::Refused, status.to_string()),
                 Err(why) => (Delivery::Failed, why),
             };
-            info!(transfer, why, "the control plane has not heard yet that a transfer is complete");
+            info!(transfer, why, "cannot notify the control plane that a transfer is complete");
             delivery
         })
     }

@@ -1,4 +1,4 @@
-//! From a control plane's request to a [`Signal`], and from what became of that to an answer.
+//! Translates a control plane's request into a [`Signal`], and the signal's outcome into a response.
 
 use std::{sync::Arc, time::Duration};
 
@@ -49,7 +49,7 @@ pub(super) async fn answer(
         return Err(Problem::new(
             StatusCode::METHOD_NOT_ALLOWED,
             "method_not_allowed",
-            "status takes GET, all others POST",
+            "use GET for status, and POST for all other requests",
         ));
     }
     let message = Message::parse(&request::body(body).await?).map_err(bad)?;
@@ -59,9 +59,9 @@ pub(super) async fn answer(
     let (flow, signal) = (flow_id(&id), Signal { message: said.as_deref().map(hashed), verb: wanted });
     let done =
         plane.backend.signal(flow.clone(), signal, plane.stop_within).await.map_err(|not| refusal(not, &id, verb));
-    // A control plane shows little of why it has ended a transfer.
-    let done =
-        done.inspect_err(|problem| info!(%flow, verb, why = problem.detail, "a control plane's call has failed"))?;
+    // Log the failure here, because control planes show little about why they ended a transfer.
+    let done = done
+        .inspect_err(|problem| info!(%flow, verb, why = problem.detail, "a request from the control plane failed"))?;
     let mut answer = status(&said.unwrap_or_else(|| format!("{verb} {id}")), &id, done.state);
     if let Some((token, url)) = done.token.zip(plane.config.url.as_ref()) {
         answer["dataAddress"] = own_address(&done.profile, &format!("{url}/data/{flow}"), &token);
@@ -70,7 +70,8 @@ pub(super) async fn answer(
 }
 
 impl DataPlane {
-    /// The transfer, if the path names one, and the verb. Some control planes append `/dataflows` to what they were told.
+    /// Parses a path into the transfer ID, if there is one, and the verb. Some control planes append a second
+    /// `/dataflows` to the registered endpoint.
     fn route<'p>(&self, path: &'p str) -> Option<(Option<String>, &'p str)> {
         let mut segments = path.split('/').filter(|segment| !segment.is_empty());
         if self.config.path.as_ref().is_some_and(|secret| !is_same(segments.next().unwrap_or_default(), secret)) {
@@ -85,11 +86,12 @@ impl DataPlane {
         }
     }
 
-    /// A server that has just started knows neither the other nodes' ports nor their releases.
+    /// Waits until the cluster state is loaded. A server that has just started does not yet know the other nodes' ports
+    /// or releases.
     async fn knows_its_cluster(&self) -> Result<(), Problem> {
         let mut revisions = self.backend.read_model().revisions();
         let known = tokio::time::timeout(READY_WITHIN, revisions.wait_for(|at| at.0 > 0)).await;
-        known.map(drop).map_err(|_| Problem::unavailable("this server is not in its cluster yet"))
+        known.map(drop).map_err(|_| Problem::unavailable("this server has not joined its cluster yet"))
     }
 
     async fn read(&self, id: Option<String>, verb: &str, message: &Message) -> Result<(String, Verb), Problem> {
@@ -116,13 +118,15 @@ impl DataPlane {
 
     async fn new_transfer(&self, id: &str, provides: bool, message: &Message) -> Result<NewTransfer, String> {
         if matches!(id, "." | "..") {
-            return Err("dataFlowId cannot stand in a path".to_owned());
+            return Err("dataFlowId cannot be used as a URL path segment".to_owned());
         }
         let name = message.required(&["profile", "transferType"])?;
-        let known = || format!("profile: there is no {name:?}; there are {:?}", self.config.profiles.keys());
+        let known = || {
+            format!("profile: unknown profile {name:?}; the configured profiles are {:?}", self.config.profiles.keys())
+        };
         let profile = self.config.profiles.get(name).ok_or_else(known)?;
         let end = if provides {
-            let address = message.data_address()?.ok_or("dataAddress is missing; a push needs one")?;
+            let address = message.data_address()?.ok_or("dataAddress is missing; a push transfer requires one")?;
             OpenEnd::To(self.push_address(address).await?.sink_in(name)?)
         } else {
             let random = || getrandom::u64().map(|bits| format!("{bits:016x}")).map_err(|error| error.to_string());
@@ -155,13 +159,13 @@ impl DataPlane {
     async fn callback(&self, message: &Message) -> Result<BaseUrl, String> {
         let url = message
             .text(&["callbackAddress"])?
-            .ok_or("nobody could be told of this transfer's end: set dps.control-plane")?;
+            .ok_or("there is no address to notify when this transfer completes: set dps.control-plane")?;
         let url = BaseUrl::new(url).map_err(|why| format!("callbackAddress: {why}"))?;
         self.judge("callbackAddress", url.as_str()).await.map(|()| url)
     }
 }
 
-/// A 5xx is never sent: the connection is closed in its place.
+/// Converts a failed signal into an error response. A 5xx response is never sent; the connection is closed instead.
 fn refusal(not: NotSignaled, id: &str, verb: &str) -> Problem {
     let conflict = |code, detail: String| Problem::new(StatusCode::CONFLICT, code, detail);
     match not {
@@ -169,20 +173,20 @@ fn refusal(not: NotSignaled, id: &str, verb: &str) -> Problem {
             Problem::new(StatusCode::NOT_FOUND, "transfer_not_found", format!("there is no transfer {id:?}"))
         }
         NotSignaled::Denied(Denial::Taken) => {
-            conflict("transfer_exists", format!("{id:?} is there already, with other content"))
+            conflict("transfer_exists", format!("transfer {id:?} already exists with different content"))
         }
         NotSignaled::Denied(Denial::NotIn(state)) => {
-            conflict("wrong_state", format!("{id:?} is {state}, and takes no {verb}"))
+            conflict("wrong_state", format!("transfer {id:?} is {state}, which does not allow {verb}"))
         }
         NotSignaled::Denied(Denial::Invalid(why)) => bad(why),
         NotSignaled::Refused(refusal) => refusal.into(),
-        // The control plane ends the transfer either way, and has its thread back.
+        // The control plane terminates the transfer whatever the response, so respond now to free its thread.
         NotSignaled::StopPending if verb == "terminate" => {
             conflict("stop_pending", format!("the sink of {id:?} has not confirmed the stop"))
-                .changed("the stop goes on")
+                .changed("the stop is still in progress")
         }
         NotSignaled::StopPending => Problem::unavailable("the stop is not confirmed yet"),
-        NotSignaled::Unavailable => Problem::unavailable("the store takes no writes"),
+        NotSignaled::Unavailable => Problem::unavailable("the store cannot accept writes"),
     }
 }
 
@@ -191,6 +195,6 @@ fn bad(detail: String) -> Problem {
 }
 
 fn no_such_call() -> Problem {
-    Problem::new(StatusCode::NOT_FOUND, "path_not_found", "there is no such call")
+    Problem::new(StatusCode::NOT_FOUND, "path_not_found", "this signaling endpoint has no such route")
         .hint("register the endpoint http://HOST:PORT/SECRET/dataflows, where SECRET is dps.path if that is set")
 }

@@ -1,5 +1,5 @@
-//! Messages as RC2, RC3 and RC4 of the protocol write them. Unknown members are passed over, `null` is nothing, and a
-//! wrong member is named.
+//! Parses and builds the messages of protocol versions RC2, RC3 and RC4. Unknown members are ignored, `null` counts as
+//! absent, and errors name the invalid member.
 
 use ring::digest::{SHA256, digest};
 use serde_json::{Map, Value, json};
@@ -10,35 +10,36 @@ use tenure_core::{
 
 const TEXT_MAX: usize = 16 * 1024;
 
-/// A JSON object, and where it stands in its message.
+/// A JSON object, with its path within the message for use in errors.
 pub(super) struct Message {
     members: Map<String, Value>,
     place: &'static str,
 }
 
-/// Where a provider is to push.
+/// The address to which a provider must push data.
 pub(super) struct DataAddress {
     pub(super) endpoint: String,
-    /// The value of that header.
+    /// The value of the `Authorization` header to send.
     pub(super) authorization: Option<String>,
 }
 
 impl Message {
-    /// Older control planes send some without a body.
+    /// Parses a request body. An empty body counts as an empty object, because older control planes send some requests
+    /// without one.
     pub(super) fn parse(body: &[u8]) -> Result<Message, String> {
         let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body).trim_ascii();
         let members = if body.is_empty() { Ok(Map::new()) } else { serde_json::from_slice(body) };
-        Ok(Message { members: members.map_err(|error| format!("the body is no JSON object: {error}"))?, place: "" })
+        Ok(Message { members: members.map_err(|error| format!("the body is not a JSON object: {error}"))?, place: "" })
     }
 
-    /// The first of these names that it has.
+    /// Returns the string value of the first of `names` that is present.
     pub(super) fn text(&self, names: &[&str]) -> Result<Option<&str>, String> {
         let Some((name, value)) = names.iter().find_map(|name| Some((name, self.member(name)?))) else {
             return Ok(None);
         };
         let text = value.as_str().filter(|text| text.len() <= TEXT_MAX && !text.contains(char::is_control));
         text.map(Some).ok_or_else(|| {
-            format!("{}{name} must be a text of up to {TEXT_MAX} bytes without control characters", self.place)
+            format!("{}{name} must be a string of at most {TEXT_MAX} bytes without control characters", self.place)
         })
     }
 
@@ -57,7 +58,7 @@ impl Message {
         self.members.get(name).filter(|value| !value.is_null())
     }
 
-    /// A plain value under that name, in whatever namespace.
+    /// Returns the scalar member called `name`, in any namespace, as a string.
     pub(super) fn property(&self, name: &str) -> Option<String> {
         match self.member(name).or_else(|| Some(self.members.iter().find(|(key, _)| local(key) == name)?.1))? {
             Value::String(text) => Some(text.clone()),
@@ -88,7 +89,7 @@ impl Message {
         Ok(Some(DataAddress { endpoint, authorization }))
     }
 
-    /// Of all that it says but its id, whatever the order of members and of an address's properties.
+    /// Hashes the whole message except its ID. The order of members and of address properties does not affect the hash.
     pub(super) fn digest(&self, verb: &str) -> String {
         let mut said = Value::Object(self.members.clone());
         said["messageId"] = verb.into();
@@ -100,30 +101,33 @@ impl Message {
     }
 }
 
-/// A name without its namespace.
+/// Strips the namespace from a name.
 fn local(name: &str) -> &str {
     name.rsplit(['/', '#', ':']).next().unwrap_or(name)
 }
 
-/// 32 hex digits of its SHA-256.
+/// Returns the first 32 hex digits of the SHA-256 of `text`.
 pub(super) fn hashed(text: &str) -> String {
     hex::encode(&digest(&SHA256, text.as_bytes()).as_ref()[..16])
 }
 
-/// An id that no flow may have is replaced by its hash, and so is one that looks like a hash.
+/// Returns the flow ID for a transfer. A transfer ID that is not valid in a flow ID is replaced by its hash, and so is
+/// one that already looks like a hash.
 pub(super) fn flow_id(transfer: &str) -> FlowId {
     let own = FlowId::new(&format!("{ID_PREFIX}{transfer}"))
         .ok()
         .filter(|_| !(transfer.len() == 33 && transfer.starts_with('x')));
-    own.unwrap_or_else(|| FlowId::new(&format!("{ID_PREFIX}x{}", hashed(transfer))).expect("hex digits are an id"))
+    own.unwrap_or_else(|| {
+        FlowId::new(&format!("{ID_PREFIX}x{}", hashed(transfer))).expect("hex digits are valid in a flow ID")
+    })
 }
 
-/// A status message. Its id follows from what it answers, so every server says the same.
+/// Builds a status message. Its ID is derived from the request that it responds to, so every server sends the same ID.
 pub(super) fn status(answers: &str, transfer: &str, state: TransferState) -> Value {
     json!({ "messageId": hashed(answers), "dataFlowId": transfer, "state": state })
 }
 
-/// Where a consumer takes its data.
+/// Builds the data address at which this data plane receives data as a consumer.
 pub(super) fn own_address(profile: &str, endpoint: &str, token: &str) -> Value {
     let properties = [("authorization", token), ("authType", "bearer")]
         .map(|(name, value)| json!({ "@type": "EndpointProperty", "name": name, "value": value }));

@@ -1,7 +1,7 @@
-//! Data Plane Signaling: the endpoint for control planes of dataspaces, and the one for other participants' data.
+//! Data Plane Signaling: one endpoint for dataspace control planes, and one for data from other participants.
 //!
-//! A control plane takes every answer but 2xx as final, and repeats only what got none. So where another API would say
-//! 503, this one closes the connection.
+//! A control plane treats any response other than 2xx as final, and retries only requests that got no response. So
+//! where another API would return 503, this one closes the connection.
 
 mod address;
 pub mod callback;
@@ -25,17 +25,17 @@ use super::{
 };
 use crate::config::DpsConfig;
 
-/// The listeners that are configured.
+/// The configured listeners of the data plane.
 pub struct DataPlanePorts {
     signals: Option<TcpListener>,
     data: Option<TcpListener>,
 }
 
 impl DataPlanePorts {
-    /// Takes the ports. Callers wait there until the node is in its cluster.
+    /// Binds the ports. Connections wait in the backlog until the node has joined its cluster.
     ///
     /// # Errors
-    /// Which one cannot be had.
+    /// Returns a message that names the address that could not be bound.
     pub async fn bind(config: &DpsConfig) -> Result<DataPlanePorts, String> {
         let bind = async |setting: &str, address: Option<SocketAddr>| match address {
             Some(address) => TcpListener::bind(address)
@@ -47,11 +47,11 @@ impl DataPlanePorts {
         Ok(DataPlanePorts { signals: bind("listen", config.listen).await?, data: bind("data", config.data).await? })
     }
 
-    /// Answers for as long as the process lives.
+    /// Serves requests until the process exits.
     pub async fn serve(self, backend: Arc<dyn TransferBackend>, config: DpsConfig, mut settings: ApiSettings) {
         let data = ingest::public(backend.clone(), &settings);
         settings.identity = settings.identity.filter(|_| config.is_encrypted);
-        // Without the secret in its path, any web page could have a browser call it.
+        // Without a secret in the path, any web page could make a browser call this endpoint.
         let pages = middleware::from_fn_with_state(config.path.is_none(), guard::who_asks);
         let plane = Arc::new(DataPlane { backend, config, stop_within: settings.stop_within });
         let signals = Router::new().fallback(calls::answer).layer(pages).with_state(plane);
@@ -62,20 +62,28 @@ impl DataPlanePorts {
     }
 }
 
-/// `axum::serve` cannot close a connection without an answer.
+/// Serves `router` on `port`. This does not use `axum::serve`, which cannot close a connection without sending a
+/// response.
 async fn listen(port: Option<TcpListener>, router: Router, settings: &ApiSettings, is_said: fn(StatusCode) -> bool) {
     let Some(port) = port else { return pending().await };
     let Ok(mut listener) = Listener::on(port, settings.stop_within, settings.identity.clone()) else { return };
     let router = router.route("/healthz", axum::routing::get(health::alive));
     let plain = Router::new().fallback(async || {
-        Problem::new(StatusCode::BAD_REQUEST, "https_required", "call it as https://").into_response()
+        Problem::new(StatusCode::BAD_REQUEST, "https_required", "this endpoint requires HTTPS; use an https:// URL")
+            .into_response()
     });
     loop {
         let (stream, way) = listener.accept().await;
         let router = if way.protected || settings.identity.is_none() { &router } else { &plain }.clone();
         let service = service_fn(move |request: Request<Incoming>| {
             let answer = router.clone().oneshot(request.map(Body::new));
-            async move { answer.await.ok().filter(|it| is_said(it.status())).ok_or_else(|| io::Error::other("no answer")) }
+            async move {
+                answer
+                    .await
+                    .ok()
+                    .filter(|it| is_said(it.status()))
+                    .ok_or_else(|| io::Error::other("closing the connection without a response"))
+            }
         });
         tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
     }

@@ -1,4 +1,4 @@
-//! What those need who keep looking: the dashboard, and `tenure top`.
+//! Tests of the API features that polling clients use: the dashboard and `tenure top`.
 
 use super::*;
 
@@ -27,7 +27,7 @@ async fn a_client_that_gives_the_mark_of_an_answer_gets_what_has_changed_since()
     assert_eq!(
         (ids(&narrowed), &narrowed["gone"]),
         (vec![], &serde_json::json!(["c", "b"])),
-        "b does not fit any more"
+        "b does not match the filter"
     );
 
     for strange in ["n2:0:1", "old", ""] {
@@ -36,7 +36,7 @@ async fn a_client_that_gives_the_mark_of_an_answer_gets_what_has_changed_since()
     }
     backend.assign("a", "n1", Phase::Held);
     let much = since(&whole["mark"], "&limit=1").await;
-    assert_eq!((ids(&much).len(), &much["gone"]), (1, &Value::Null), "more has changed than fits a page");
+    assert_eq!((ids(&much).len(), &much["gone"]), (1, &Value::Null), "more flows have changed than fit on a page");
 }
 
 #[tokio::test]
@@ -51,7 +51,7 @@ async fn a_list_says_how_flows_are_doing_and_what_helps() {
     assert_eq!((&flow["last_record_age_ms"], &flow["down_for_ms"]), (&110.into(), &1000.into()));
     let reason = &flow["reason"];
     assert_eq!((&reason["title"], &reason["needs_person"]), (&"Secret is missing".into(), &true.into()));
-    assert!(reason["remedy"].as_str().unwrap().starts_with("Give it to every node"), "{reason}");
+    assert!(reason["remedy"].as_str().unwrap().starts_with("Provide the secret on every node"), "{reason}");
 }
 
 #[tokio::test]

@@ -6,63 +6,65 @@ use utoipa::ToSchema;
 
 /// The value of `format` in every export.
 pub const EXPORT_FORMAT: &str = "tenure-export";
-/// The version of the format that this release writes, and the latest that it reads.
+/// The export format version that this release writes, which is also the newest that it can read.
 pub const EXPORT_VERSION: u64 = 1;
-/// The state of a catalog that has no sync record.
+/// The error shown for a catalog that has no sync record, which is the last thing that an import writes.
 pub const IMPORT_UNFINISHED: &str =
-    "its import has not finished; if that was interrupted, run `tenure cluster import` again";
-/// The most records in one part of an import.
+    "the import of this catalog has not finished; if it was interrupted, run `tenure cluster import` again";
+/// Maximum number of records in one part of an import.
 const MAX_PART_RECORDS: usize = 1_000;
-/// The most bytes of records in one part. The other half of a request's body is left for the header.
+/// Maximum total size of the records in one part, in bytes. The other half of the request body is left for the export's
+/// other fields.
 const MAX_PART_BYTES: usize = crate::api::BODY_MAX / 2;
 
-/// A cluster's flows and catalogs at one revision. A subset of its lists is a valid export, too.
+/// An export: a cluster's flows and catalogs at one revision. An export that contains only some of the records is also
+/// valid.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct ExportView {
     /// Always `tenure-export`.
     pub format: String,
-    /// The version of the format.
+    /// The version of the export format.
     pub version: u64,
-    /// The release of Tenure that wrote it.
+    /// The release of Tenure that wrote the export.
     pub release: String,
-    /// The cluster that it was taken from.
+    /// The ID of the exported cluster.
     pub cluster_id: String,
-    /// That cluster's lineage. An import raises the target's lineage above it.
+    /// The lineage of the exported cluster. An import raises the target cluster's lineage above this number.
     pub lineage: u64,
     /// The revision at which the store was read.
     pub revision: u64,
-    /// The keys of the sealed secrets; absent if the cluster has never sealed one.
+    /// The keys that decrypt the sealed secrets. Null if the cluster has never sealed a secret.
     pub sealing: Option<ExportedKeys>,
-    /// The catalogs.
+    /// The catalog records.
     pub catalogs: Vec<ExportedRecord>,
-    /// The flows, with their desired states and transfers.
+    /// The flow records, including their desired states and dataspace transfers.
     pub flows: Vec<ExportedRecord>,
-    /// Each catalog's progress. A catalog is not read until this is imported, so these come last.
+    /// The sync progress of each catalog. A catalog is not read until this record is imported, so import these last.
     pub syncs: Vec<ExportedRecord>,
 }
 
-/// The keys that seal a cluster's secrets.
+/// The keys that seal (encrypt) a cluster's secrets.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct ExportedKeys {
     /// The keys, encrypted once for each `TENURE_SECRET`.
     pub wrapped: Vec<String>,
-    /// The keys of a cluster without a `TENURE_SECRET`. Anybody who has them can read the secrets.
+    /// The unencrypted keys, if the cluster has no `TENURE_SECRET`. Anyone who has them can read the secrets.
     pub clear: Option<String>,
 }
 
 /// One record of an export.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct ExportedRecord {
-    /// The flow's id, or the catalog's name.
+    /// The flow's ID or the catalog's name.
     pub name: String,
-    /// The record. The order of its keys matters: it is the order of a sink's columns.
+    /// The stored record. Preserve the order of its keys, which determines the order of a sink's columns.
     #[schema(value_type = Object)]
     pub record: Box<RawValue>,
     /// The position of a flow with an `http` sink.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Object>)]
     pub checkpoint: Option<Box<RawValue>>,
-    /// Shows that a record with sealed secrets was not edited.
+    /// A signature that proves that a record with sealed secrets has not been edited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signature: Option<String>,
 }
@@ -76,7 +78,7 @@ pub struct ImportRequest {
     /// Keys derived from the exporting cluster's `TENURE_SECRET`, in hexadecimal. Not needed if this cluster has that secret.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub old_keys: Vec<String>,
-    /// Only check that the records can be imported. Nothing is written or counted.
+    /// Only check that the records can be imported, without writing or counting them.
     #[serde(default)]
     pub check_only: bool,
 }
@@ -84,42 +86,42 @@ pub struct ImportRequest {
 /// The result of an import.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct ImportView {
-    /// The catalogs.
+    /// The number of catalogs imported.
     pub catalogs: ImportCounts,
-    /// The flows.
+    /// The number of flows imported.
     pub flows: ImportCounts,
-    /// Records that already exist and differ from the export. They were left as they are.
+    /// Records that already exist and differ from the export. They were left unchanged.
     pub conflicts: Vec<ImportConflict>,
 }
 
-/// How many records of one kind were imported.
+/// The number of imported records of one kind.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct ImportCounts {
-    /// They did not exist.
+    /// The number of records that did not exist and were created.
     pub created: u64,
-    /// They already existed, and are the same.
+    /// The number of records that already existed and were identical.
     pub unchanged: u64,
 }
 
 /// A record that already exists and differs from the export.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct ImportConflict {
-    /// `flow` or `catalog`.
+    /// The kind of record: `flow` or `catalog`.
     pub kind: String,
-    /// Its id or name.
+    /// The flow's ID or the catalog's name.
     pub name: String,
-    /// What differs, such as `desired state`.
+    /// The part of the record that differs, such as `desired state`.
     pub difference: String,
 }
 
-/// The result of acknowledging a loss.
+/// The result of acknowledging that the store lost data.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct AcknowledgedView {
-    /// False if no loss was recorded.
+    /// True if a loss was recorded and has been cleared; false if there was none.
     pub acknowledged: bool,
 }
 
-/// The fields that every version of the format has.
+/// The fields that every version of the export format has.
 #[derive(Deserialize)]
 pub struct ExportHeader {
     format: String,
@@ -129,13 +131,13 @@ pub struct ExportHeader {
 }
 
 impl ExportHeader {
-    /// Checks that this release can read the rest.
+    /// Checks that this release can read the export.
     ///
     /// # Errors
-    /// It is not an export, or has a later format.
+    /// Fails if the file is not an export, or has a newer format version.
     pub fn check(&self) -> Result<(), String> {
         if self.format != EXPORT_FORMAT {
-            return Err(format!("its format is {:?}, so `tenure cluster export` did not write it", self.format));
+            return Err(format!("its format is {:?}, so it was not written by `tenure cluster export`", self.format));
         }
         if self.version > EXPORT_VERSION {
             return Err(format!(
@@ -150,13 +152,13 @@ impl ExportHeader {
 }
 
 impl ExportView {
-    /// The number of records in all its lists.
+    /// Returns the total number of catalog, flow and sync records.
     pub fn records(&self) -> usize {
         self.catalogs.len() + self.flows.len() + self.syncs.len()
     }
 
-    /// Splits it into parts that each fit into one request, in the order in which they must be imported. There is
-    /// always at least one.
+    /// Splits the export into parts that each fit into one request, in the order in which they must be imported. Always
+    /// returns at least one part.
     pub fn into_parts(mut self) -> Vec<ExportView> {
         type List = fn(&mut ExportView) -> &mut Vec<ExportedRecord>;
         let lists: [List; 3] = [|it| &mut it.catalogs, |it| &mut it.flows, |it| &mut it.syncs];
@@ -184,7 +186,7 @@ impl ExportedRecord {
 }
 
 impl ImportView {
-    /// Adds the result of another part.
+    /// Adds the result of importing another part to this total.
     pub fn add(&mut self, part: ImportView) {
         for (total, more) in [(&mut self.catalogs, part.catalogs), (&mut self.flows, part.flows)] {
             total.created += more.created;

@@ -1,4 +1,4 @@
-//! Catalogs: in a list, in full, and what applying one would do.
+//! API types for catalogs: summaries, details and dry-run previews.
 
 use std::collections::BTreeMap;
 
@@ -13,138 +13,140 @@ use utoipa::ToSchema;
 
 use crate::{api::backend::CatalogPreview, read_model::ClusterSnapshot, status::STALE};
 
-/// All catalogs, as of one revision.
+/// All catalogs, at a single revision of the store.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct CatalogPage {
-    /// As of when.
+    /// The store revision that this response reflects.
     pub revision: u64,
-    /// In the order of their names.
+    /// The catalogs, ordered by name.
     pub catalogs: Vec<CatalogLine>,
 }
 
-/// A catalog in short.
+/// A summary of a catalog.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct CatalogLine {
-    /// Its name.
+    /// The catalog's name.
     pub name: String,
-    /// `postgres`, `dynamodb`, `mongodb`, `http`, `file` or `exec`.
+    /// The kind of source that the list is read from: `postgres`, `dynamodb`, `mongodb`, `http`, `file` or `exec`.
     pub source: String,
-    /// The revision of its record.
+    /// The revision at which the catalog's record was last changed.
     pub generation: u64,
-    /// True while it is being removed with its flows.
+    /// True while the catalog and its flows are being removed.
     pub removing: bool,
-    /// True until a read has ended that began after it was last applied, or asked to be read.
+    /// True if the list has not been read since the catalog was last applied or a read was last requested. A read that
+    /// was already in progress at that time does not count.
     pub awaits_read: bool,
-    /// How long ago the last read ended that counted; null if this server knows of none.
+    /// Milliseconds since the last successful read of the list; null if this server knows of none.
     pub read_age_ms: Option<u64>,
-    /// Why the last read did not count.
+    /// The reason why the last read failed or was ignored; null if it succeeded.
     pub error: Option<String>,
-    /// The rows of the last read that counted, bad ones included.
+    /// The number of rows in the last successful read, including invalid rows.
     pub rows: usize,
-    /// Rows of which no flow can be made.
+    /// The number of rows that cannot be turned into a flow.
     pub bad_rows: usize,
-    /// The flows that it has.
+    /// The number of flows that belong to the catalog.
     pub flows: usize,
-    /// Those of them that run.
+    /// The number of the catalog's flows that are running.
     pub running: usize,
-    /// Rows whose flows are still to be created.
+    /// The number of rows whose flows have not been created yet.
     pub to_create: usize,
-    /// Flows that are still to be changed.
+    /// The number of flows that have not been updated to match their rows yet.
     pub to_change: usize,
-    /// Flows without a row.
+    /// The number of flows that no longer have a row.
     pub missing: usize,
-    /// Removals that wait for a person.
+    /// The number of flow removals that are held until an operator approves them.
     pub held_removals: usize,
-    /// Changes that wait because a wave that changed the same fields has failed.
+    /// The number of flow changes that are held because an earlier wave (batch of changes) to the same fields failed.
     pub held_changes: usize,
 }
 
-/// A catalog in full.
+/// The details of a catalog.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct CatalogView {
-    /// The catalog in short.
+    /// The catalog's summary.
     #[serde(flatten)]
     pub line: CatalogLine,
-    /// The document as applied, without its secrets.
+    /// The catalog document as applied, with its secrets hidden.
     pub spec: serde_json::Value,
-    /// The first 1,000 bad rows.
+    /// The first 1,000 invalid rows.
     pub bad: Vec<BadRowView>,
-    /// What a person should know about the rows as a whole, such as a column that no row has.
+    /// Warnings about the list as a whole, for example that the template uses a column that no row has.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notices: Vec<String>,
-    /// The flows whose removal waits for a person.
+    /// The flows whose removal is held until an operator approves it.
     pub removals: Option<HeldView>,
-    /// The flows that do not run, of the newest wave that holds changes.
+    /// The newest failed wave that is holding back changes, with those of its flows that are not running.
     pub failed_wave: Option<HeldView>,
-    /// The same for the other waves that hold changes. Each is approved separately.
+    /// Older failed waves that are also holding back changes. Each must be approved separately.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub earlier_failed_waves: Vec<HeldView>,
 }
 
-/// A row of which no flow can be made.
+/// A catalog row that cannot be turned into a flow.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct BadRowView {
-    /// The flow that it is for; null if its id is missing or invalid. While an id is missing, removals need approval.
+    /// The ID of the row's flow; null if the ID is missing or invalid. While any row has no ID, removals need approval.
     pub flow: Option<String>,
-    /// True if its id is filled in but invalid. Such a row holds no removals.
+    /// True if the row has an ID but it is invalid. Such a row does not cause removals to be held.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub invalid_id: bool,
-    /// What is wrong.
+    /// A description of the error in the row.
     pub why: String,
 }
 
-/// Flows that a person has to look at.
+/// A set of flows that an operator must review before the catalog continues.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct HeldView {
-    /// How many.
+    /// The total number of flows in the set.
     pub count: usize,
-    /// The first 1,000.
+    /// The IDs of the first 1,000 flows.
     pub flows: Vec<String>,
-    /// Names exactly these, for `approve`.
+    /// A digest that identifies exactly this set. Pass it to `approve`.
     pub digest: String,
-    /// For a failed wave, the fields whose changes it holds, such as `source.tcp.address`. Absent if it holds all changes.
+    /// For a failed wave, the fields whose changes are held, such as `source.tcp.address`. Absent if all changes are
+    /// held.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub fields: Vec<String>,
 }
 
-/// What a call did to a catalog.
+/// The result of a request concerning a catalog.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct CatalogOutcomeView {
-    /// Its name.
+    /// The catalog's name.
     pub name: String,
-    /// `created`, `updated`, `unchanged`, `asked`, `approved`, `removing` or `removed`.
+    /// One of `created`, `updated`, `unchanged`, `asked` (a read was requested), `approved`, `removing` or `removed`.
     pub outcome: String,
-    /// From which revision on it is so; null in a dry run.
+    /// The store revision at which the change took effect; null in a dry run.
     pub revision: Option<u64>,
-    /// Only in a dry run: what its rows would do.
+    /// The changes that the catalog would make to flows. Present only in a dry run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub preview: Option<PreviewView>,
 }
 
-/// What the rows of a catalog would do.
+/// A preview of the changes that a catalog would make to flows.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct PreviewView {
-    /// How many there are.
+    /// The number of rows in the list.
     pub rows: usize,
-    /// Why the read would not count.
+    /// The reason why this read of the list would be ignored; null if it would be used.
     pub error: Option<String>,
-    /// Flows that would be created.
+    /// The IDs of the flows that would be created.
     pub create: Vec<String>,
-    /// Flows that would be changed or adopted.
+    /// The IDs of the flows that would be changed, or adopted by the catalog.
     pub change: Vec<String>,
-    /// Flows without a row.
+    /// The IDs of the catalog's flows that have no row, and so would be removed.
     pub remove: Vec<String>,
-    /// Every bad row.
+    /// All invalid rows.
     pub bad: Vec<BadRowView>,
-    /// What a person should know about the rows as a whole, such as a column that no row has.
+    /// Warnings about the list as a whole, for example that the template uses a column that no row has.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notices: Vec<String>,
-    /// The first three flows in full, without their secrets.
+    /// The documents of the first three flows, with their secrets hidden.
     pub samples: Vec<serde_json::Value>,
 }
 
 impl CatalogLine {
-    /// Of every catalog.
+    /// Returns the summaries of all catalogs.
     pub(in crate::api) fn all(snapshot: &ClusterSnapshot, now: Moment) -> Vec<CatalogLine> {
         let records = snapshot.records();
         let mut lines: BTreeMap<&CatalogName, CatalogLine> = BTreeMap::new();
@@ -173,7 +175,8 @@ impl CatalogLine {
     }
 
     fn told(status: &CatalogStatus, now: Moment, heard: Moment) -> CatalogLine {
-        let silence = (now.since(heard) > STALE).then(|| "no coordinator has told of it lately".to_owned());
+        let silence =
+            (now.since(heard) > STALE).then(|| "no coordinator has reported this catalog's status recently".to_owned());
         CatalogLine {
             read_age_ms: status.read_age_ms.map(|age| age + now.since(heard).as_millis() as u64),
             error: silence.or_else(|| status.error.clone()),

@@ -1,4 +1,4 @@
-//! The cluster as a whole: its store, and what the planner would do.
+//! API types for the cluster's status and the placement plan.
 
 use serde::{Deserialize, Serialize};
 use tenure_core::{id::NodeName, moment::Moment};
@@ -14,96 +14,97 @@ use crate::{
     read_model::ClusterSnapshot,
 };
 
-/// The state of the store and of the office.
+/// The status of the cluster: its store, coordinator and health.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct ClusterView {
-    /// `embedded`, `memory`, or the kind of database that holds the store: `postgres` or `dynamodb`.
+    /// The store engine: `embedded`, `memory`, or the kind of database that holds the store (`postgres` or `dynamodb`).
     pub engine: String,
-    /// The cluster's random name.
+    /// The cluster's randomly generated ID.
     pub cluster_id: String,
-    /// Rises when the store was restored.
+    /// The first part of every fencing token. It increases when the store is restored.
     pub lineage: u64,
-    /// Who has the office.
+    /// The name of the coordinator, the server that assigns flows to nodes; null if there is none.
     pub coordinator: Option<String>,
-    /// The consensus group; null for an engine that has none.
+    /// The Raft group of the embedded store; null for other engines.
     pub raft: Option<RaftView>,
-    /// The database that holds the store; null for an engine without one.
+    /// The database that holds the store; null if the engine does not use one.
     #[serde(default)]
     pub database: Option<DatabaseView>,
-    /// The latest revision this node knows of.
+    /// The latest store revision that this node has seen.
     pub revision: u64,
-    /// True if a write would be taken now.
+    /// True if the store can accept writes at the moment.
     pub quorum: bool,
-    /// `ok`, `degraded` (something is missing, flows are kept running) or `no_quorum`.
+    /// One of `ok`, `degraded` (there is a problem, but flows are kept running) or `no_quorum` (the store accepts no
+    /// writes).
     pub health: String,
-    /// What is missing, if something is.
+    /// A human-readable description of each current problem; empty if there are none.
     pub complaints: Vec<String>,
-    /// True if no complaint is a reason to hold up a deployment. An expiring certificate is none, for example.
+    /// True if none of the problems should block a deployment. For example, a certificate that expires soon does not.
     #[serde(default)]
     pub stable: bool,
-    /// The nodes that died within the last hour and have not come back, and voters that are not there.
+    /// The nodes that died within the last hour and have not returned, and any Raft voters that are missing.
     #[serde(default)]
     pub dead_nodes: Vec<DeadNodeView>,
-    /// The node that answered.
+    /// The name of the node that produced this response.
     pub answered_by: String,
-    /// True if the keys of sealed secrets lie unprotected in the store, because there is no `TENURE_SECRET`.
+    /// True if the keys that seal secrets are stored unencrypted, because `TENURE_SECRET` is not set.
     #[serde(default)]
     pub keys_in_clear: bool,
 }
 
-/// What a new key has sealed.
+/// The result of rotating the key that seals secrets.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct RekeyView {
-    /// How many flows and catalogs.
+    /// The number of flows and catalogs that were sealed with the new key.
     pub records: usize,
 }
 
-/// A server that is no member any more.
+/// A server that was removed from the cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct MemberGoneView {
-    /// Its name.
+    /// The server's name.
     pub name: String,
 }
 
 /// The database that holds the store.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct DatabaseView {
-    /// Where it is, without a password.
+    /// The location of the database, without the password.
     pub place: String,
-    /// How long its last answer took, in microseconds.
+    /// The latency of the last request to the database, in microseconds.
     pub answers_in_us: u64,
-    /// Its last error, while requests fail.
+    /// The last error from the database, for as long as requests keep failing.
     #[serde(default)]
     pub error: Option<String>,
-    /// The servers that write there.
+    /// The servers that write to the database.
     pub servers: Vec<String>,
 }
 
-/// The consensus group of the embedded store.
+/// The Raft group of the embedded store.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct RaftView {
-    /// Who leads it.
+    /// The name of the Raft leader; null if none is known.
     pub leader: Option<String>,
-    /// The consensus term.
+    /// The current Raft term.
     pub term: u64,
-    /// Who votes.
+    /// The voting members.
     pub voters: Vec<String>,
-    /// Who only listens.
+    /// The members that replicate the log but do not vote.
     pub learners: Vec<String>,
 }
 
-/// What the planner would do now.
+/// The moves that the planner would make now.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct PlanView {
-    /// As of when.
+    /// The store revision that the plan is based on.
     pub revision: u64,
-    /// What it would move: first what there is room for, then what waits for room.
+    /// The planned moves. Those that can start now come first, followed by those that wait for capacity.
     pub moves: Vec<MoveView>,
-    /// What it cannot place.
+    /// The flows that cannot be placed on any node.
     pub unplaced: Vec<UnplacedView>,
-    /// How many of the moves wait for room, until others have left.
+    /// The number of moves that must wait for other flows to leave the target node.
     pub held_back: u64,
-    /// Where `compare` asks for it.
+    /// A comparison with other placement methods. Present only if the request set `compare`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub comparison: Option<ComparisonView>,
 }
@@ -111,25 +112,25 @@ pub struct PlanView {
 /// One move of a plan.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct MoveView {
-    /// Which flow.
+    /// The ID of the flow to move.
     pub flow: String,
-    /// Where it is.
+    /// The node that holds the flow now; null if there is none.
     pub from: Option<String>,
-    /// Where it would go.
+    /// The target node; null if the flow would only be released or stopped.
     pub to: Option<String>,
-    /// Why.
+    /// A human-readable explanation of the move.
     pub why: String,
-    /// True if it waits for room there, until others have left. Of flows that wait for each other, the coordinator lets
-    /// one go all the same.
+    /// True if the move must wait for other flows to leave the target node. If full nodes are waiting for each other,
+    /// the coordinator starts one of the moves anyway.
     pub waits_for_room: bool,
 }
 
-/// A flow that cannot be placed.
+/// A flow that cannot be placed on any node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct UnplacedView {
-    /// Which flow.
+    /// The flow's ID.
     pub flow: String,
-    /// Why not.
+    /// The reason why no node can take the flow.
     pub reason: ReasonView,
 }
 

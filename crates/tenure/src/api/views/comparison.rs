@@ -1,4 +1,4 @@
-//! Tenure's placement beside hashing.
+//! API types that compare Tenure's placement with hash-based placement.
 
 use serde::{Deserialize, Serialize};
 use tenure_core::placement::{
@@ -7,57 +7,58 @@ use tenure_core::placement::{
 };
 use utoipa::ToSchema;
 
-/// What a plan can be compared with.
+/// The placement methods that a plan can be compared with.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Deserialize, ToSchema, clap::ValueEnum)]
 #[serde(rename_all = "snake_case")]
 pub enum CompareWith {
-    /// Three ways to hash flows to nodes.
+    /// Three hash-based methods: consistent hashing, bounded loads, and hash modulo the number of nodes.
     Hashing,
 }
 
-/// What each method makes of the same flows and nodes.
+/// How each placement method would distribute the same flows over the same nodes.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct ComparisonView {
-    /// How many flows are to run.
+    /// The number of flows to place.
     pub flows: usize,
-    /// The nodes that run flows.
+    /// The names of the nodes that run flows.
     pub nodes: Vec<String>,
-    /// Tenure first.
+    /// The result of each method, starting with Tenure's own.
     pub methods: Vec<MethodView>,
 }
 
-/// One way to place flows.
+/// The result of one placement method.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct MethodView {
-    /// Its name.
+    /// The name of the method.
     pub name: String,
-    /// Of each node.
+    /// The total weight of the flows on each node, in the order of `nodes`.
     pub weights: Vec<u64>,
-    /// Of each node, by its flows' last seconds; all 0 if nothing was measured.
+    /// The throughput of each node in bytes per second, from its flows' recent rates, in the order of `nodes`. All zero
+    /// if nothing was measured.
     pub bytes_per_second: Vec<u64>,
-    /// When the last node goes.
+    /// The moves caused by removing the last node.
     pub node_goes: ChurnView,
-    /// When one like it comes.
+    /// The moves caused by adding another node like the last one.
     pub node_comes: ChurnView,
-    /// Flows on nodes that lack what they require.
+    /// The number of flows placed on nodes that do not meet their requirements.
     pub misplaced: usize,
-    /// Nodes above their capacity.
+    /// The number of nodes that exceed their capacity.
     pub overfull: usize,
-    /// Flows that fit on no node.
+    /// The number of flows that fit on no node.
     pub unplaced: usize,
 }
 
-/// What a change of the nodes costs.
+/// The number of flow moves caused by adding or removing a node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct ChurnView {
-    /// So many flows move.
+    /// The number of flows that move.
     pub moved: usize,
-    /// So many had to: those of the node that goes, or an even share for the one that comes.
+    /// The minimum number that must move: the flows of the removed node, or an even share for the added node.
     pub needed: usize,
 }
 
 impl ComparisonView {
-    /// `rates` has the bytes a second of each flow, or nothing.
+    /// Runs the comparison. `rates` holds the bytes per second of each flow, and may be empty.
     pub fn of(input: &PlacementInput, rates: &[u64]) -> ComparisonView {
         let methods =
             compare(input, |flow| rates.get(flow).copied().unwrap_or(0)).into_iter().map(MethodView::from).collect();
@@ -68,7 +69,7 @@ impl ComparisonView {
         }
     }
 
-    /// True if any data flows.
+    /// Returns whether any throughput was measured.
     pub fn is_measured(&self) -> bool {
         self.methods.iter().flat_map(|method| &method.bytes_per_second).any(|rate| *rate > 0)
     }

@@ -1,23 +1,23 @@
-//! What directors answer.
+//! Request and response types of the director API.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tenure_core::{director::BaseUrl, flow::spec::Span};
 
-/// The directors that somebody knows.
+/// The directors that a node or director knows.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct DirectorsView {
-    /// A director names itself first.
+    /// The known directors. A director lists itself first.
     pub directors: Vec<DirectorView>,
 }
 
-/// One of them.
+/// One known director.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct DirectorView {
-    /// Where it answers.
+    /// The director's base URL.
     pub url: BaseUrl,
-    /// How long ago anybody heard it.
+    /// Milliseconds since any process last had contact with this director.
     #[serde(default)]
     pub heard_ms: u64,
 }
@@ -33,37 +33,37 @@ impl<'u> FromIterator<(&'u BaseUrl, Duration)> for DirectorsView {
 /// The services that a director knows.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct AdsView {
-    /// By name.
+    /// The services, ordered by name.
     pub ads: Vec<AdView>,
 }
 
-/// One of them.
+/// One service known to a director.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct AdView {
-    /// Its name.
+    /// The service's name.
     pub name: String,
-    /// Where clients are sent; none if only its downtime is known.
+    /// The URL that clients are redirected to, or `None` if only a downtime is known for the service.
     pub url: Option<BaseUrl>,
-    /// Its paths.
+    /// The path prefixes that the service serves.
     pub serves: Vec<String>,
-    /// How many flows it holds.
+    /// The number of flows that the service holds.
     pub flows: usize,
-    /// How long ago a director heard it.
+    /// Milliseconds since a director last received an advertisement from the service.
     pub heard_ms: Option<u64>,
-    /// `offered`, `withdrawn`, `silent` or `downtime`.
+    /// One of `offered`, `withdrawn`, `silent` or `downtime`.
     pub state: String,
-    /// Why it is not offered.
+    /// The reason why clients are not redirected to the service, if it is silent or in a downtime.
     pub detail: Option<String>,
 }
 
-/// What people say to take a service out.
+/// A request to take a service out of rotation for a period.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DowntimeRequest {
-    /// For how long from now; `0s` ends it.
+    /// The duration of the downtime, starting now. `0s` ends a downtime.
     #[serde(rename = "for")]
     pub span: Span,
-    /// Clients are told.
+    /// The reason for the downtime, which is shown to clients.
     #[serde(default)]
     pub reason: String,
 }

@@ -1,35 +1,35 @@
-//! What happens.
+//! The API type for events.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::{ReasonView, WhyView};
 
-/// Something that happened.
+/// An event about a flow, a node or the coordinator.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct EventView {
-    /// Where to go on after a break: give it as `after`, or in `Last-Event-ID`.
+    /// The event's ID. To resume after a disconnect, send it as `after` or in the `Last-Event-ID` header.
     pub id: String,
-    /// What kind, such as `flow.assigned`.
+    /// The kind of event, such as `flow.assigned`.
     pub kind: String,
-    /// The revision it happened at; null for what a node reported.
+    /// The store revision at which the event happened; null for events that come from a node's status report.
     pub revision: Option<u64>,
-    /// The flow it is about.
+    /// The ID of the flow that the event concerns, if any.
     pub flow: Option<String>,
-    /// The node it is about.
+    /// The name of the node that the event concerns, if any.
     pub node: Option<String>,
-    /// For people.
+    /// A human-readable description of the event.
     pub detail: String,
-    /// When this server heard of it, in milliseconds since 1970, for people.
+    /// The time at which this server observed the event, in Unix milliseconds. For display only.
     #[serde(default)]
     pub at: u64,
-    /// How the flow is doing since; see the list of flows.
+    /// The flow's condition after the event. The values are those of `condition` in the list of flows.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub condition: Option<String>,
-    /// Why it is doing so.
+    /// The reason for the flow's state after the event.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<ReasonView>,
-    /// Why it came to the node.
+    /// The reason why the flow was assigned to the node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub why: Option<WhyView>,
 }

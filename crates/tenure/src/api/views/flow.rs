@@ -1,4 +1,4 @@
-//! Flows: in a list, in full, and where they have been.
+//! API types for flows: summaries, details and placement history.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -13,59 +13,62 @@ use utoipa::ToSchema;
 
 use crate::{calendar::Calendar, events::Events, read_model::ObservedFlow, status::FlowStatus};
 
-/// A page of flows, as of one revision.
+/// A page of flows, at a single revision of the store.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct FlowPage {
-    /// As of when.
+    /// The store revision that this response reflects.
     pub revision: u64,
-    /// The flows, in the order of their ids.
+    /// The flows, ordered by ID.
     pub flows: Vec<FlowLine>,
-    /// Give it as `cursor` to get the next page; null on the last one.
+    /// Pass this value as `cursor` to get the next page; null on the last page.
     pub next: Option<String>,
-    /// Give it as `since` to get what has changed from now on.
+    /// Pass this value as `since` to get only the flows that change after this response.
     #[serde(default)]
     pub mark: Option<String>,
-    /// Only with `since`, and only if this is about changes: the flows that are gone, or do not fit any more. Without
-    /// it, these are all flows.
+    /// The IDs of the flows that were deleted or no longer match the filters. Present only if the response lists the
+    /// changes since `since`; if it is absent, the response is a full list.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gone: Option<Vec<String>>,
 }
 
-/// A flow in short.
+/// A summary of a flow.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct FlowLine {
-    /// Its id.
+    /// The flow's ID.
     pub id: String,
-    /// What is wanted: `run`, `suspended` or `terminated`.
+    /// The desired state: `run`, `suspended` or `terminated`.
     pub desired: String,
-    /// What is observed.
+    /// The observed state.
     pub state: StateView,
-    /// Why it does not run, or what is notable about one that does.
+    /// The reason why the flow is not running, or a warning about a running flow.
     pub reason: Option<ReasonView>,
-    /// The node that has it.
+    /// The node that the flow is assigned to.
     pub node: Option<String>,
-    /// The token it runs under: `LINEAGE.EPOCH.ATTEMPT`.
+    /// The flow's current fencing token, as `LINEAGE.EPOCH.ATTEMPT`.
     pub token: Option<String>,
-    /// The revision of its record, for `If-Match`.
+    /// The revision at which the flow's record was last changed. Use it in `If-Match`.
     pub generation: u64,
-    /// Its labels.
+    /// The flow's labels.
     pub labels: BTreeMap<String, String>,
-    /// The catalog that it belongs to, if any.
+    /// The catalog that the flow belongs to, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub catalog: Option<String>,
-    /// The transfer of a control plane that it carries out.
+    /// The ID of the dataspace transfer that the flow carries out, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub transfer: Option<String>,
-    /// How it is doing: `needs_you`, `retrying`, `notable`, `starting`, `stopping`, `stopped` or `running`.
+    /// A classification for sorting and colouring: `needs_you` (needs attention), `retrying`, `notable` (running with a
+    /// warning), `starting`, `stopping`, `stopped` or `running`.
     #[serde(default)]
     pub condition: String,
-    /// For how long it has not run well, across retries and holders, as far as this server knows; null if it runs.
+    /// Milliseconds since the flow last ran normally, across retries and moves, as far as this server knows; null if it
+    /// is running.
     #[serde(default)]
     pub down_for_ms: Option<u64>,
-    /// How long ago the last record came; null before the first, or if its holder has not said so lately.
+    /// Milliseconds since the last record arrived; null before the first record, or if the flow's node has not reported
+    /// recently.
     #[serde(default)]
     pub last_record_age_ms: Option<u64>,
-    /// Records settled per second.
+    /// Records committed per second.
     #[serde(default)]
     pub records_per_second: Option<f64>,
     /// Bytes received per second.
@@ -77,159 +80,162 @@ pub struct FlowLine {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum StateView {
-    /// It should run and has no holder yet.
+    /// The flow should run, but is not assigned to a node yet.
     Pending,
-    /// Its holder has not opened the source yet.
+    /// The flow is assigned to a node, which has not opened the source yet.
     Starting,
-    /// Its source is open.
+    /// The flow's source is open.
     Running,
-    /// Its holder tries again later, or is handing it over.
+    /// The flow's node will retry later, or is handing the flow over to another node.
     Waiting,
-    /// It was asked to pause and may still write.
+    /// A suspend was requested, and the flow may still write to its sink.
     Suspending,
-    /// Nothing of it enters the sink any more; it may be resumed.
+    /// The flow writes nothing to its sink, and can be resumed.
     Suspended,
-    /// It was asked to end and may still write.
+    /// Termination was requested, and the flow may still write to its sink.
     Terminating,
-    /// Nothing of it enters the sink any more.
+    /// The flow writes nothing more to its sink.
     Terminated,
-    /// It has a holder, and there is no fresh word from it.
+    /// The flow is assigned to a node, but that node has not reported its status recently.
     Unknown,
 }
 
-/// A reason: a stable code, and a sentence for people.
+/// The reason for a state or an error: a stable code and a human-readable description.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct ReasonView {
-    /// Stable and machine-readable, such as `source_unreachable`.
+    /// A stable, machine-readable code, such as `source_unreachable`.
     pub code: String,
-    /// For people.
+    /// A human-readable description of this occurrence.
     pub detail: String,
-    /// What the code is called where there is room for a few words; null for one that is no flow's.
+    /// A short title for the code. Absent if the code is an API error rather than a reason for a flow's state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub title: Option<String>,
-    /// What a person can do.
+    /// The action that an operator can take.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remedy: Option<String>,
-    /// True if nothing gets better before a person has done something.
+    /// True if the problem will not be resolved until an operator acts.
     #[serde(default)]
     pub needs_person: bool,
 }
 
-/// A flow in full.
+/// The details of a flow.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct FlowView {
-    /// The flow in short.
+    /// The flow's summary.
     #[serde(flatten)]
     pub line: FlowLine,
-    /// The document as applied, without the secrets that it holds.
+    /// The flow document as applied, with its secrets hidden.
     #[schema(schema_with = crate::api::openapi::flow_ref)]
     pub spec: serde_json::Value,
-    /// Who has it, and how far along that is.
+    /// The node that the flow is assigned to, and the phase of that assignment.
     pub holder: Option<HolderView>,
-    /// Why it is where it is.
+    /// The reason why the flow was assigned to its current or last node.
     pub why: Option<WhyView>,
-    /// The latest changes of holder, oldest first.
+    /// The flow's most recent assignments, oldest first.
     pub past: Vec<PastView>,
-    /// How much passes through it, if its holder said so lately.
+    /// The flow's throughput and counters, if its node has reported them.
     pub rates: Option<RatesView>,
-    /// The latest failure under the present holder, even if it runs again.
+    /// The last error on the flow's current node, even if the flow has recovered since.
     pub last_error: Option<ReasonView>,
-    /// Where the feed stands in its sink, if it has positions and its holder said so lately.
+    /// The position stored in the sink, if the feed has positions and the flow's node has reported one.
     #[serde(default)]
     pub position: Option<String>,
-    /// The session of its holder.
+    /// The session ID of the flow's node.
     pub session: Option<u64>,
-    /// For how long this server has known it in this state, in milliseconds; at least.
+    /// The time for which this server has seen the flow in its current state, in milliseconds. The actual time may be
+    /// longer.
     pub state_for_ms: Option<u64>,
 }
 
-/// Who has a flow.
+/// The holder of a flow: the node that it is assigned to.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct HolderView {
-    /// The node.
+    /// The node's name.
     pub node: String,
-    /// Where its API answers; null if its session has ended.
+    /// The address of the node's API; null if its session has ended.
     pub api: Option<String>,
-    /// Its session.
+    /// The ID of the session that the flow is assigned to.
     pub session: u64,
-    /// `held`, `leaving`, `stopping`.
+    /// The phase of the assignment: `held`, `leaving` (being handed over) or `stopping`.
     pub phase: String,
-    /// `run`, or `close` if it only raises the fence.
+    /// The purpose of the assignment: `run`, or `close` if the node only raises the fence in the sink to complete a
+    /// stop.
     pub purpose: String,
-    /// The node it is being handed to.
+    /// The node that the flow is being handed over to.
     pub leaving_to: Option<String>,
-    /// False if the session is no longer in the store.
+    /// False if the session has ended.
     pub live: bool,
 }
 
-/// Why a flow is where it is.
+/// The reason why a flow was assigned to a node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct WhyView {
-    /// Such as `new`, `holder_gone` or `balance`; `tenure explain --reasons` lists them all.
+    /// A stable code such as `new`, `holder_gone` or `balance`. `tenure explain --reasons` lists them all.
     pub code: String,
-    /// The node it left.
+    /// The node that the flow moved from, if any.
     pub node: Option<String>,
-    /// For people.
+    /// A human-readable explanation.
     pub detail: String,
 }
 
-/// One change of holder.
+/// One assignment of a flow to a node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct PastView {
-    /// The epoch that began.
+    /// The epoch that began with this assignment. It is the middle part of the fencing token.
     pub epoch: u64,
-    /// Where.
+    /// The node that the flow was assigned to.
     pub node: String,
-    /// Why.
+    /// The reason for the assignment.
     pub why: WhyView,
-    /// When, in milliseconds since 1970, for people; absent if this server does not remember it.
+    /// The time of the assignment in Unix milliseconds, for display only. Absent if this server no longer has the
+    /// event.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at: Option<u64>,
 }
 
-/// The changes of holder of one flow.
+/// The assignment history of one flow.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct HistoryView {
-    /// The flow.
+    /// The flow's ID.
     pub id: String,
-    /// As of when.
+    /// The store revision that this response reflects.
     pub revision: u64,
-    /// Oldest first; the latest ones only.
+    /// The most recent assignments, oldest first.
     pub moves: Vec<PastView>,
 }
 
-/// How much passes through a flow, as its holder told.
+/// A flow's throughput and counters, as reported by its node.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct RatesView {
     /// Bytes received per second.
     pub bytes_per_second: f64,
-    /// Records settled per second.
+    /// Records committed per second.
     pub records_per_second: f64,
-    /// Bytes received since this holder has it.
+    /// Bytes received since the flow was assigned to this node.
     pub bytes: u64,
-    /// Records settled since this holder has it.
+    /// Records committed since the flow was assigned to this node.
     pub settled: u64,
-    /// Bad records kept aside since this holder has it.
+    /// Records rejected since the flow was assigned to this node.
     pub rejected: u64,
-    /// Records dropped as already settled since this holder has it.
+    /// Records dropped as duplicates since the flow was assigned to this node.
     pub repeated: u64,
-    /// Records left out by the codec's `where` since this holder has it.
+    /// Records filtered out by the codec's `where` since the flow was assigned to this node.
     #[serde(default)]
     pub unwanted: u64,
-    /// How long ago the last record came; null before the first.
+    /// Milliseconds since the last record arrived; null before the first record.
     pub last_record_age_ms: Option<u64>,
 }
 
-/// Where a flow is.
+/// The location of a flow.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct LocateView {
-    /// Which flow.
+    /// The flow's ID.
     pub id: String,
-    /// The node that has it.
+    /// The node that the flow is assigned to.
     pub node: String,
-    /// Where its API answers.
+    /// The address of that node's API.
     pub api: String,
-    /// The token it has it under.
+    /// The flow's fencing token on that node.
     pub token: String,
 }
 
@@ -297,7 +303,8 @@ fn holder(assignment: &Assignment, node: Option<&Node>) -> HolderView {
     }
 }
 
-/// The changes of holder that an assignment remembers. When they were, only the server's events know.
+/// Returns the history stored in an assignment. The record has no timestamps, so the times come from this server's
+/// events.
 pub(in crate::api) fn past(flow: &FlowId, assignment: &Assignment, now: Moment, events: &Events) -> Vec<PastView> {
     let calendar = Calendar::new(now);
     let view = |past: &record::Past| PastView {
@@ -336,7 +343,7 @@ pub(in crate::api) fn desired_word(desired: Desired) -> &'static str {
 }
 
 impl ReasonView {
-    /// Why a call was refused, which is no reason of a flow's.
+    /// Creates a reason from an API error, which has no title or remedy.
     pub(in crate::api) fn plain(code: &str, detail: impl Into<String>) -> ReasonView {
         let (code, detail) = (code.to_owned(), detail.into());
         ReasonView { code, detail, title: None, remedy: None, needs_person: false }

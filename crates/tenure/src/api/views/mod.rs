@@ -1,5 +1,5 @@
-//! The words of the API. They are its own: what the machines call things may change, these not.
-//! The command line reads the same types.
+//! The JSON types of the API. They are separate from the internal types, which may be renamed while these must stay
+//! stable. The command line uses the same types.
 
 mod backup;
 mod catalog;

@@ -1,4 +1,4 @@
-//! Nodes.
+//! API types for nodes.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -16,78 +16,80 @@ use crate::{
     read_model::ClusterSnapshot,
 };
 
-/// All nodes, as of one revision.
+/// All nodes, at a single revision of the store.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct NodePage {
-    /// As of when.
+    /// The store revision that this response reflects.
     pub revision: u64,
-    /// The nodes, in the order of their names.
+    /// The nodes, ordered by name.
     pub nodes: Vec<NodeView>,
-    /// The nodes that died within the last hour and have not come back, and voters that are not there.
+    /// The nodes that died within the last hour and have not returned, and any Raft voters that are missing.
     #[serde(default)]
     pub dead: Vec<DeadNodeView>,
 }
 
-/// A node that is not there, and did not say that it leaves.
+/// A node that disappeared without shutting down cleanly.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct DeadNodeView {
-    /// Its name.
+    /// The node's name.
     pub name: String,
-    /// Since when; null if this server does not know.
+    /// Milliseconds since the node's session ended; null if this server does not know.
     pub for_ms: Option<u64>,
-    /// The labels that it had.
+    /// The labels that the node had.
     pub labels: BTreeMap<String, String>,
 }
 
-/// A node.
+/// The status of a node.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct NodeView {
-    /// Its name.
+    /// The node's name.
     pub name: String,
-    /// Where its API answers.
+    /// The address of the node's API.
     pub api: Option<String>,
-    /// Where its peers reach it; servers only.
+    /// The address at which other nodes reach this server; null for a worker.
     pub peer: Option<String>,
-    /// `all`, `server` or `worker`.
+    /// The node's role: `all`, `server` or `worker`.
     pub role: Option<String>,
-    /// Its session.
+    /// The ID of the node's session; null if it has none.
     pub session: Option<u64>,
-    /// How many flows it has.
+    /// The number of flows assigned to the node.
     pub flows: u64,
-    /// What they weigh together, to be compared with `capacity`.
+    /// The total weight of the node's flows, for comparison with `capacity`.
     #[serde(default)]
     pub weight: u64,
-    /// How many of them run.
+    /// The number of the node's flows that are running.
     pub running: u64,
-    /// The processor time that it used or waited for in the last seconds, in percent of what it may use; null if it does
-    /// not say.
+    /// The CPU time that the node used or waited for in the last few seconds, as a percentage of the CPU available to
+    /// it; null if the node has not reported it.
     #[serde(default)]
     pub busy_percent: Option<u64>,
-    /// True if it has the office.
+    /// True if the node is the coordinator.
     pub coordinator: bool,
-    /// True if it leads the embedded store.
+    /// True if the node is the Raft leader of the embedded store.
     pub raft_leader: bool,
-    /// `live`, `suspected` (its process seems gone, and its session lives), `leaving`, `silent` (its session lives, and it has told nothing for 12 s) or `gone`.
+    /// One of `live`, `suspected` (the process appears to be dead, but its session has not expired yet), `leaving`
+    /// (shutting down), `silent` (it has a session, but has sent no status report for 12 s) or `gone` (it has no
+    /// session).
     pub state: String,
-    /// `cordoned` or `draining`, if an operator said so.
+    /// `cordoned` or `draining` if an operator has cordoned or drained the node; otherwise null.
     pub cordon: Option<String>,
     /// Why the node is unfit, if it cannot run flows that other nodes can.
     #[serde(default)]
     pub unfit: Option<String>,
-    /// Its labels.
+    /// The node's labels.
     pub labels: BTreeMap<String, String>,
-    /// The most weight it takes; null means no limit.
+    /// The maximum total weight of flows that the node accepts; null means no limit.
     pub capacity: Option<u64>,
-    /// Its software version.
+    /// The release of Tenure that the node runs.
     pub version: Option<String>,
 }
 
-/// What a call about a node did.
+/// The result of cordoning, draining or uncordoning a node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct CordonView {
-    /// Which node.
+    /// The node's name.
     pub name: String,
-    /// `cordoned`, `draining`, or null.
+    /// The new setting: `cordoned`, `draining`, or null if the node was uncordoned.
     pub cordon: Option<String>,
     /// The revision of the change.
     pub revision: u64,
@@ -101,7 +103,7 @@ pub(in crate::api) fn cordon_word(cordon: Cordon) -> &'static str {
 }
 
 impl DeadNodeView {
-    /// All of them, in the order of their names.
+    /// Returns all dead nodes and missing voters, ordered by name.
     pub(in crate::api) fn all(
         cluster: &ClusterStatus,
         snapshot: &ClusterSnapshot,
@@ -118,7 +120,7 @@ impl DeadNodeView {
 }
 
 impl NodeView {
-    /// A node that nobody has heard of but an operator.
+    /// Returns the view of a node that has no session, but is still named by a cordon or an assignment.
     pub(in crate::api) fn gone(name: &NodeName) -> NodeView {
         NodeView {
             name: name.to_string(),
@@ -141,7 +143,7 @@ impl NodeView {
         }
     }
 
-    /// A node with a session.
+    /// Returns the view of a node that has a session.
     pub(in crate::api) fn live(name: &NodeName, stored: &Stored<Arc<Node>>) -> NodeView {
         let node = &*stored.value;
         let role = match (&node.peer, node.runs_flows) {

@@ -1,4 +1,4 @@
-//! What became of what somebody asked for.
+//! API types for the results of apply and lifecycle requests.
 
 use serde::{Deserialize, Serialize};
 use tenure_core::id::Revision;
@@ -7,38 +7,38 @@ use utoipa::ToSchema;
 use super::ReasonView;
 use crate::api::backend::{ApplyEffect, ApplyOutcome};
 
-/// What became of applied flows.
+/// The result of applying many flows.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct ApplyView {
-    /// How many were created or updated.
+    /// The number of flows that were created or updated.
     pub applied: u64,
-    /// How many were the same already.
+    /// The number of flows that were already identical.
     pub unchanged: u64,
-    /// How many were refused.
+    /// The number of flows that were rejected.
     pub failed: u64,
-    /// One per flow, in their order. Bad documents after the first 1,000 are only counted in `failed`.
+    /// One outcome per flow, in request order. Invalid documents after the first 1,000 are only counted in `failed`.
     pub outcomes: Vec<OutcomeView>,
 }
 
-/// What became of one applied flow.
+/// The result of applying one flow.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct OutcomeView {
-    /// Its id; `line N` if the document is too broken to have one.
+    /// The flow's ID, or `line N` if no ID could be read from the document.
     pub id: String,
-    /// `created`, `updated`, `unchanged` or `failed`.
+    /// One of `created`, `updated`, `unchanged` or `failed`.
     pub outcome: String,
-    /// The revision of its record.
+    /// The revision of the flow's record; null if the flow was rejected.
     pub revision: Option<u64>,
-    /// Why it was refused.
+    /// The reason why the flow was rejected.
     pub error: Option<ReasonView>,
 }
 
-/// What a lifecycle call reached.
+/// The result of suspending, resuming, terminating, restarting, moving or deleting a flow.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct ReachedView {
-    /// Which flow.
+    /// The flow's ID.
     pub id: String,
-    /// Its state now; `forgotten` after a delete.
+    /// The flow's state after the request, or `forgotten` after a delete.
     pub state: String,
     /// The revision of the change.
     pub revision: u64,
@@ -57,13 +57,13 @@ impl ApplyView {
 }
 
 impl OutcomeView {
-    /// A flow that was not applied.
+    /// Creates the outcome for a flow that was rejected.
     pub(in crate::api) fn failed(id: impl Into<String>, code: &str, detail: impl Into<String>) -> OutcomeView {
         let error = ReasonView::plain(code, detail);
         OutcomeView { id: id.into(), outcome: "failed".to_owned(), revision: None, error: Some(error) }
     }
 
-    /// A flow that is as asked for.
+    /// Creates the outcome for a flow that was applied successfully.
     pub(in crate::api) fn done(id: impl Into<String>, effect: ApplyEffect, revision: Revision) -> OutcomeView {
         OutcomeView { id: id.into(), outcome: effect.as_str().to_owned(), revision: Some(revision.0), error: None }
     }
