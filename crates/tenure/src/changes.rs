@@ -1,38 +1,38 @@
-//! Which flows have changed since somebody looked last, so that a page of ten thousand asks for a few.
+//! Tracks which flows have changed, so that a client that polls ten thousand flows can fetch only the few that differ.
 
 use std::collections::{HashMap, VecDeque};
 
 use tenure_core::id::FlowId;
 
-/// How many flows that are gone are remembered.
+/// Maximum number of deleted flows to remember.
 const GONE_KEPT: usize = 4096;
 
-/// The latest change of each flow, numbered.
+/// The sequence number of the latest change to each flow.
 #[derive(Debug, Default)]
 pub struct Changes {
     latest: u64,
     flows: HashMap<FlowId, u64>,
     gone: VecDeque<(u64, FlowId)>,
-    /// A reader that looked before this has to look at everything.
+    /// The oldest sequence number from which changes are known. A reader that is further behind must fetch everything.
     forgotten: u64,
 }
 
-/// What has changed since somebody looked.
+/// The flows that have changed since a given sequence number.
 #[derive(PartialEq, Eq, Debug)]
 pub struct Changed<'a> {
-    /// In no order.
+    /// The flows that were created or changed, in no particular order.
     pub flows: Vec<&'a FlowId>,
-    /// Those that are no more.
+    /// The flows that were deleted.
     pub gone: Vec<&'a FlowId>,
 }
 
 impl Changes {
-    /// The number of the latest change: a reader that looks now has seen it.
+    /// Returns the sequence number of the latest change, which a reader passes to `since` on its next poll.
     pub fn latest(&self) -> u64 {
         self.latest
     }
 
-    /// Notes that something about a flow is different.
+    /// Records that a flow has changed.
     pub fn changed(&mut self, flow: &FlowId) {
         self.latest += 1;
         match self.flows.get_mut(flow) {
@@ -41,7 +41,7 @@ impl Changes {
         }
     }
 
-    /// Notes that a flow is no more.
+    /// Records that a flow was deleted.
     pub fn removed(&mut self, flow: &FlowId) {
         self.flows.remove(flow);
         self.latest += 1;
@@ -51,20 +51,20 @@ impl Changes {
         self.gone.push_back((self.latest, flow.clone()));
     }
 
-    /// Notes that anything may be different.
+    /// Records that any flow may have changed, which makes all readers fetch everything.
     pub fn all(&mut self) {
         self.latest += 1;
         *self = Changes { latest: self.latest, forgotten: self.latest, ..Changes::default() };
     }
 
-    /// What has changed since that number; none if too much was forgotten, or if the number is not of these.
+    /// Returns the changes after sequence number `number`, or `None` if the number is too old or was never issued.
     pub fn since(&self, number: u64) -> Option<Changed<'_>> {
         if !(self.forgotten..=self.latest).contains(&number) {
             return None;
         }
         let flows = self.flows.iter().filter(|(_, changed)| **changed > number).map(|(id, _)| id);
         let from = self.gone.partition_point(|(removed, _)| *removed <= number);
-        // One that was made anew is there.
+        // A flow that was deleted and then created again counts as changed, not deleted.
         let gone = self.gone.range(from..).map(|(_, id)| id).filter(|id| !self.flows.contains_key(*id));
         Some(Changed { flows: flows.collect(), gone: gone.collect() })
     }
@@ -116,7 +116,7 @@ mod tests {
     fn a_reader_that_looked_too_long_ago_or_elsewhere_looks_at_everything() {
         let mut changes = Changes::default();
         changes.changed(&id("a"));
-        assert_eq!(since(&changes, 9), None, "a number of another server");
+        assert_eq!(since(&changes, 9), None, "a sequence number from another server");
         changes.all();
         assert_eq!(since(&changes, 1), None);
         let looked = changes.latest();

@@ -1,5 +1,5 @@
-//! The process around [`Director`], and the calls with which nodes and other directors reach it. It has no store and no
-//! session, because it has to answer when the cluster cannot.
+//! The director process, which wraps [`Director`], and the client with which nodes and other directors call it. A
+//! director has no store and no session, because it must keep responding when the cluster is unavailable.
 
 pub mod advertise;
 mod client;
@@ -18,7 +18,7 @@ use tenure_core::{
 use self::{counters::Counters, downtime_file::DowntimeFile};
 use crate::{calendar::Calendar, runtime::clock};
 
-/// What the tasks of a director share.
+/// The state shared by a director's tasks.
 pub struct LiveDirector {
     table: Mutex<Director>,
     file: tokio::sync::Mutex<DowntimeFile>,
@@ -26,12 +26,12 @@ pub struct LiveDirector {
 }
 
 impl LiveDirector {
-    /// It holds a lock: look and let go, never across an await.
+    /// Locks the director's table. Release the guard promptly, and never hold it across an await.
     pub(crate) fn table(&self) -> MutexGuard<'_, Director> {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Writes the downtimes down if they have changed.
+    /// Saves the downtimes to disk if they have changed.
     pub(crate) async fn save(&self) -> Result<(), String> {
         let mut file = self.file.lock().await;
         let version = self.table().downtimes_version();
@@ -44,12 +44,13 @@ impl LiveDirector {
     }
 }
 
-/// The machine's clock, with room before it for the oldest age that another director can tell.
+/// Returns the machine's clock plus an offset, so that subtracting even the largest age that another director can
+/// report does not underflow.
 pub(crate) fn now() -> Moment {
     clock::now().after(DOWNTIME_MAX * 10)
 }
 
-/// Milliseconds since 1970.
+/// Returns the wall-clock time in Unix milliseconds.
 pub(crate) fn time_of_day() -> u64 {
     Calendar::new(Moment(0)).unix_ms(Moment(0))
 }

@@ -1,6 +1,7 @@
-//! Who belongs to a cluster: every node that knows its secret. From it every node derives the same certificate authority, which
-//! signs the certificates that the node makes itself at its start, and the key of the tokens with which people call
-//! the API. Nobody is asked, no certificate expires, and nothing is written down.
+//! Cluster membership and authentication: a node belongs to the cluster if it knows the cluster secret. From the
+//! secret, every node derives the same certificate authority, which signs the certificates that the node generates at
+//! startup, and the key that signs API tokens. No other service is involved, the derived certificates never expire, and
+//! nothing is written to disk.
 
 pub mod access;
 pub mod authority;
@@ -26,43 +27,43 @@ use authority::{Broken, Ends};
 use certificates::Files;
 use secret::{SecretSource, Secrets};
 
-/// How often it is looked whether the secret has changed.
+/// The interval between checks for a changed secret or certificate file.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 
-/// A node of a cluster that has a secret.
+/// The identity of a node in a cluster that has a secret.
 #[derive(Debug)]
 pub struct Identity {
     node: String,
-    /// Under which others reach its API.
+    /// The host names at which clients reach this node's API.
     names: Vec<String>,
-    /// What it shows and trusts instead of what follows from the secret.
+    /// The operator's own certificate files, used instead of the certificates derived from the secret.
     own: Option<Files>,
-    /// Whether callers without the secret are taken, too.
+    /// Whether peers and clients without the secret are accepted too.
     open: bool,
     now: RwLock<Arc<DerivedKeys>>,
-    /// Of tokens that it was shown.
+    /// Tracks which expiring API tokens have been warned about today.
     pub reminder: Reminder,
 }
 
-/// What follows from the secret as it is now.
+/// The keys and TLS configurations derived from the current secrets.
 #[derive(Debug)]
 pub struct DerivedKeys {
-    /// The secret.
+    /// The cluster secrets.
     pub secrets: Secrets,
-    /// How others are called, and call.
+    /// The TLS configurations for outgoing and incoming connections.
     pub ends: Ends,
     /// When the operator's own certificate expires, in Unix seconds.
     pub certificate_expires: Option<u64>,
-    /// Of the people's own certificates.
+    /// A hash of the operator's certificate files, used to detect changes.
     mark: u64,
 }
 
 impl Identity {
-    /// Of a node with that name, whose API is called under `names`. `open` is for a cluster that is about to get its
-    /// secret: who has none takes part as before.
+    /// Creates the identity of the node `node`, whose API is reached at the host names `names`. Set `open` while a
+    /// secret is being introduced to a running cluster, so that nodes without it can still take part.
     ///
     /// # Errors
-    /// The source has no secret, or one of the people's own certificates cannot be used.
+    /// Fails if the source holds no valid secret, or if one of the operator's certificate files cannot be used.
     pub fn new(
         node: &str,
         names: Vec<String>,
@@ -73,50 +74,54 @@ impl Identity {
         if let SecretSource::File(path) = source {
             tenure_connect::secret::protect_file(path);
         }
-        let secrets = source.read().map_err(|why| format!("the cluster's secret: {why}"))?;
+        let secrets = source.read().map_err(|why| format!("cannot load the cluster secret: {why}"))?;
         let known = DerivedKeys::of(node, &names, secrets, own.as_ref()).map_err(|error| error.to_string())?;
         let (node, now) = (node.to_owned(), RwLock::new(Arc::new(known)));
         Ok(Arc::new(Identity { node, names, own, open, now, reminder: Reminder::default() }))
     }
 
-    /// Whether nodes know each other by certificates that people made.
+    /// Returns whether nodes authenticate each other with the operator's own certificate authority.
     pub fn has_own_authority(&self) -> bool {
         self.own.as_ref().is_some_and(|own| own.ca.is_some())
     }
 
-    /// Whether callers without the secret are taken, too.
+    /// Returns whether peers and clients without the secret are accepted too.
     pub fn is_open(&self) -> bool {
         self.open
     }
 
-    /// For each secret, the key that wraps the keys of sealed secrets.
+    /// Returns, for each cluster secret, the key that wraps the keys of sealed secrets.
     pub fn sealing_keys(&self) -> Vec<[u8; 32]> {
         self.now().secrets.sealing_keys()
     }
 
-    /// What counts now.
+    /// Returns the keys that are currently in effect.
     pub fn now(&self) -> Arc<DerivedKeys> {
         Arc::clone(&self.now.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Takes over what the source says from now on. Connections that are there stay as they are.
+    /// Periodically reloads the secret and the certificate files, and warns when a certificate is about to expire.
+    /// Existing connections are not affected.
     pub async fn follow(self: Arc<Self>, source: SecretSource) {
         let (mut told, mut warned) = (String::new(), None);
         loop {
             let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
             let warning = self.now().certificate_expires.and_then(|at| certificates::expiry_warning(at, now));
-            // The text changes once a day.
+            // The text changes once a day, so the warning is logged daily.
             if let Some(warning) = warning.as_ref().filter(|_| warning != warned) {
                 warn!("{warning}");
             }
             warned = warning;
             sleep(LOOK_EVERY).await;
             match source.read().and_then(|secrets| self.change(secrets).map_err(|error| error.to_string())) {
-                Ok(true) => info!("the cluster's secret has changed: {} are taken", self.now().secrets.iter().count()),
+                Ok(true) => info!(
+                    "reloaded the cluster secret; number of accepted secrets: {}",
+                    self.now().secrets.iter().count()
+                ),
                 Ok(false) => told.clear(),
                 Err(why) if why == told => (),
                 Err(why) => {
-                    warn!("the secret and the certificates stay as they were: {why}");
+                    warn!("cannot reload the cluster secret or TLS certificates; keeping the current ones: {why}");
                     told = why;
                 }
             }
@@ -132,7 +137,7 @@ impl Identity {
         let known = DerivedKeys::of(&self.node, &self.names, secrets, self.own.as_ref())?;
         *self.now.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(known);
         if mark != now.mark {
-            info!("other certificates are shown and trusted from now on");
+            info!("reloaded the TLS certificates");
         }
         Ok(has_changed)
     }
@@ -141,7 +146,7 @@ impl Identity {
 impl DerivedKeys {
     fn of(node: &str, names: &[String], secrets: Secrets, own: Option<&Files>) -> Result<DerivedKeys, Broken> {
         secrets.iter().for_each(tenure_connect::secret::protect);
-        // Read before the files are, so that a change in between is seen later.
+        // Hash the files before loading them, so that a change in between is detected by the next check.
         let mark = own.map_or(0, Files::mark);
         let mut ends = authority::ends(node, names, &secrets)?;
         own.map_or(Ok(()), |own| own.change(&mut ends))?;

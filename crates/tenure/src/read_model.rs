@@ -1,5 +1,5 @@
-//! What a server knows of the cluster: the store's records, which a watch keeps current, and what holders say.
-//! Everything that is answered or decided about the cluster as a whole is read here.
+//! A server's view of the cluster: the store's records, kept current by a watch, combined with the status reports from
+//! nodes. Every cluster-wide API response and decision reads from here.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -29,10 +29,11 @@ use crate::{
     status::{FlowStatus, NodeReport, Statuses},
 };
 
-/// A node that died is remembered for so long.
+/// How long a dead node stays listed.
 const DEAD_KEPT: Duration = Duration::from_secs(3600);
 
-/// Shared by the API and whatever keeps it current. Clones share it.
+/// A handle to the server's view of the cluster, shared by the API and the tasks that update it. Clones share the same
+/// state.
 #[derive(Clone, Default)]
 pub struct ReadModel(Arc<Shared>);
 
@@ -43,7 +44,7 @@ struct Shared {
     events: Events,
 }
 
-/// What is known at one revision.
+/// The state of the cluster at one revision.
 #[derive(Default)]
 pub struct ClusterSnapshot {
     mirror: Mirror<ClusterState>,
@@ -55,56 +56,56 @@ pub struct ClusterSnapshot {
     catalogs: BTreeMap<CatalogName, (CatalogStatus, Moment)>,
 }
 
-/// A node whose session ended without its saying that it leaves.
+/// A node whose session ended without a clean shutdown.
 #[derive(Debug)]
 pub struct DeadNode {
-    /// When.
+    /// The time at which this server saw the session end.
     pub at: Moment,
-    /// What it had said of itself.
+    /// The node's last record.
     pub record: Arc<Node>,
 }
 
-/// Everything that is known of one flow, put together once.
+/// Everything known about one flow, gathered from the records and status reports.
 pub struct ObservedFlow<'a> {
-    /// Its name.
+    /// The flow's ID.
     pub id: &'a FlowId,
-    /// What is wanted of it.
+    /// The flow's stored record, with its document and desired state.
     pub record: &'a Stored<Arc<Flow>>,
-    /// Who has it, or had it last.
+    /// The flow's current or last assignment.
     pub assignment: Option<&'a Assignment>,
-    /// The node that has it, while that node's session lives.
+    /// The node that the flow is assigned to, as long as that node's session is alive.
     pub holder: Option<&'a Node>,
-    /// The catalog that it belongs to.
+    /// The catalog that the flow belongs to.
     pub catalog: Option<&'a CatalogName>,
-    /// What its holder said last.
+    /// The latest status report for the flow.
     pub status: Option<&'a FlowStatus>,
-    /// What people are told.
+    /// The state shown to users.
     pub state: State,
-    /// Why it does not run, or what is notable about one that does.
+    /// The reason why the flow is not running, or a warning about a running flow.
     pub reason: Option<Reason>,
-    /// Whether it needs somebody.
+    /// The flow's condition, which includes whether it needs attention.
     pub condition: FlowCondition,
-    /// For how long one that does not run now has not run well, as far as this server knows.
+    /// If the flow is not running, the time since it last ran normally, as far as this server knows.
     pub down_for: Option<Duration>,
 }
 
 impl ReadModel {
-    /// What is known now. It holds a lock: look and let go, never across an await.
+    /// Read-locks the current snapshot. Release the guard promptly, and never hold it across an await.
     pub fn snapshot(&self) -> RwLockReadGuard<'_, ClusterSnapshot> {
         self.0.snapshot.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What happens, as it happens.
+    /// Returns the buffer of recent events.
     pub fn events(&self) -> &Events {
         &self.0.events
     }
 
-    /// The revision of the snapshot, as it rises.
+    /// Subscribes to the snapshot's revision.
     pub fn revisions(&self) -> watch::Receiver<Revision> {
         self.0.revision.subscribe()
     }
 
-    /// Takes in what the watch said.
+    /// Applies events from the store watch.
     pub fn watched(&self, now: Moment, events: Vec<WatchEvent<Fact>>) {
         let at = {
             let mut snapshot = self.write();
@@ -121,7 +122,7 @@ impl ReadModel {
         self.0.revision.send_if_modified(|now| std::mem::replace(now, at.max(*now)) < at);
     }
 
-    /// Takes in what a node says of its flows.
+    /// Applies a node's status report on its flows.
     pub fn reported(&self, now: Moment, report: NodeReport) {
         let node = report.node.clone();
         let flows: Vec<FlowId> = report.flows.iter().map(|flow| flow.flow.clone()).collect();
@@ -137,14 +138,14 @@ impl ReadModel {
         }
     }
 
-    /// Takes in what the reader of a catalog says, unless a later reader has spoken.
+    /// Applies a catalog's status report, unless a newer coordinator has already sent one.
     pub fn catalog_reported(&self, now: Moment, mut status: CatalogStatus) {
         let snapshot = &mut *self.write();
         if let Some((known, heard)) = snapshot.catalog_status(&status.catalog) {
             if known.office > status.office {
                 return;
             }
-            // A new reader knows nothing of earlier reads, and people alert on their age.
+            // A new coordinator does not know about earlier reads. Carry their age over, because operators alert on it.
             if status.read_age_ms.is_none() {
                 status.read_age_ms = known.read_age_ms.map(|age| age + now.since(heard).as_millis() as u64);
                 status.rows = known.rows;
@@ -154,7 +155,7 @@ impl ReadModel {
         snapshot.catalogs.insert(status.catalog.clone(), (status, now));
     }
 
-    /// Says what the planner could not place, and why.
+    /// Sets the flows that the planner could not place, with the reasons.
     pub fn set_unplaced(&self, unplaced: BTreeMap<FlowId, Reason>) {
         let snapshot = &mut *self.write();
         let is_new = |(id, reason): &(&FlowId, &Reason)| snapshot.unplaced.get(*id) != Some(*reason);
@@ -170,57 +171,58 @@ impl ReadModel {
 }
 
 impl ClusterSnapshot {
-    /// True once the first list was complete.
+    /// Returns whether the initial listing of the store has completed.
     pub fn is_complete(&self) -> bool {
         self.mirror.at().is_some()
     }
 
-    /// As of when.
+    /// Returns the store revision that this snapshot reflects.
     pub fn revision(&self) -> Revision {
         self.mirror.at().unwrap_or_default()
     }
 
-    /// The store's records; none before the first list was complete.
+    /// Returns the store's records, which are empty until the initial listing has completed.
     pub fn records(&self) -> &ClusterState {
         self.mirror.latest()
     }
 
-    /// What holders said.
+    /// Returns the status reports from nodes.
     pub fn statuses(&self) -> &Statuses {
         &self.statuses
     }
 
-    /// How the flow's last stop ended.
+    /// Returns the record of the flow's last stop.
     pub fn verdict(&self, id: &FlowId) -> Option<&StopRecord> {
         self.records().stop_records.get(id).map(|verdict| &verdict.value)
     }
 
-    /// One flow.
+    /// Returns one flow, if it exists.
     pub fn flow(&self, now: Moment, id: &FlowId) -> Option<ObservedFlow<'_>> {
         let (id, record) = self.records().flows.get_key_value(id)?;
         Some(self.observe(now, id, record))
     }
 
-    /// The flows after that one (all, if none is given), in the order of their ids.
+    /// Iterates over flows in order of ID, starting after `after`, or from the first flow if that is `None`.
     pub fn flows(&self, now: Moment, after: Option<&FlowId>) -> impl Iterator<Item = ObservedFlow<'_>> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         let flows = self.records().flows.range::<FlowId, _>((from, Bound::Unbounded));
         flows.map(move |(id, record)| self.observe(now, id, record))
     }
 
-    /// What the reader of that catalog said last, and when.
+    /// Returns a catalog's latest status report and the time at which it arrived.
     pub fn catalog_status(&self, name: &CatalogName) -> Option<(&CatalogStatus, Moment)> {
         let (status, heard) = self.catalogs.get(name)?;
         (status.generation >= self.records().catalogs.get(name)?.created).then_some((status, *heard))
     }
 
-    /// The catalog that a flow belongs to. The record may be later than this snapshot, and so may its catalog.
+    /// Returns the catalog that a flow belongs to. `flow` may be newer than this snapshot, and may name a catalog that
+    /// the snapshot does not contain yet.
     pub fn owner_of<'f>(&self, flow: &'f Flow) -> Option<&'f CatalogName> {
         let later = flow.owner.as_ref().filter(|owner| owner.created > self.revision());
         self.records().owner_of(flow).or(later).map(|owner| &owner.catalog)
     }
 
-    /// What a change of that flow would interrupt.
+    /// Returns the flow's current activity, which a catalog uses to decide whether a change would interrupt it.
     pub fn activity(&self, now: Moment, id: &FlowId) -> Activity {
         let Some(flow) = self.flow(now, id) else { return Activity::Idle };
         let has_order = flow.held().is_some_and(|held| held.generation >= flow.record.modified);
@@ -230,12 +232,12 @@ impl ClusterSnapshot {
         Activity::of(flow.record.value.desired, flow.condition, code, lasted.unwrap_or_default(), stores)
     }
 
-    /// Which flows have changed, and when.
+    /// Returns the log of which flows have changed.
     pub fn changes(&self) -> &Changes {
         &self.changes
     }
 
-    /// The nodes that died lately and have not come back.
+    /// Iterates over the nodes that died recently and have not returned.
     pub fn dead(&self, now: Moment) -> impl Iterator<Item = (&NodeName, &DeadNode)> {
         let is_recent = move |dead: &DeadNode| now.since(dead.at) < DEAD_KEPT;
         self.dead.iter().filter(move |(name, dead)| is_recent(dead) && !self.records().nodes.contains_key(*name))
@@ -250,7 +252,8 @@ impl ClusterSnapshot {
                 changed.push(id.clone());
             }
             WatchEvent::Changed(Fact::Node(name, record)) => self.node_changed(now, name, record.is_some()),
-            // Flows may have gone while nobody listened. One that nobody has listed yet is new: its record will come.
+            // Flows may have been deleted while the watch was down. Keep the status of a flow that is in neither
+            // listing: it is new, and its record will arrive.
             WatchEvent::Ready(_) => {
                 let listed = |id: &&FlowId| self.mirror.loading().is_some_and(|new| new.flows.contains_key(*id));
                 let gone: Vec<FlowId> = self.records().flows.keys().filter(|id| !listed(id)).cloned().collect();
@@ -272,7 +275,7 @@ impl ClusterSnapshot {
         self.changes.removed(id);
     }
 
-    /// What becomes of a node becomes of its flows.
+    /// Marks a node's flows as changed, because their state depends on the node's, and tracks whether the node died.
     fn node_changed(&mut self, now: Moment, name: &NodeName, is_there: bool) {
         self.dead.retain(|_, dead| now.since(dead.at) < DEAD_KEPT);
         let (records, changes) = (self.mirror.latest(), &mut self.changes);
@@ -285,7 +288,7 @@ impl ClusterSnapshot {
         }
     }
 
-    /// Looks how a flow is doing now, and remembers it.
+    /// Computes a flow's current condition and records it in the flow's health history.
     fn examine(&mut self, now: Moment, id: &FlowId) -> Option<(&mut Health, FlowCondition, State, Option<Reason>)> {
         let ObservedFlow { condition, state, reason, .. } = self.flow(now, id)?;
         let health = self.healths.entry(id.clone()).or_default();
@@ -309,7 +312,7 @@ impl ClusterSnapshot {
             word: status.map(|status| status.word(now)),
         });
         let condition = FlowCondition::of(record.value.desired, state, reason.as_ref());
-        // Nothing tells that a holder fell silent: its last report says since when.
+        // No event marks the moment when a holder stopped reporting, so measure from its last report.
         let silent_for = || status.filter(|_| condition.is_down()).map(|status| now.since(status.heard));
         let down_for = self.healths.get(id).and_then(|health| health.down_for(now)).or_else(silent_for);
         let catalog = self.owner_of(&record.value);
@@ -318,18 +321,18 @@ impl ClusterSnapshot {
 }
 
 impl<'a> ObservedFlow<'a> {
-    /// The assignment, while somebody is expected to act on it.
+    /// Returns the flow's assignment, unless it has been released.
     pub fn held(&self) -> Option<&'a Assignment> {
         self.assignment.filter(|assignment| assignment.is_out())
     }
 
-    /// The token it runs under.
+    /// Returns the flow's current fencing token.
     pub fn token(&self) -> Option<Token> {
         let held = self.held()?.token;
         Some(self.holder_status().map_or(held, |status| status.report.token.max(held)))
     }
 
-    /// What the present holder said last.
+    /// Returns the latest status report, if it came from the current holder.
     pub fn holder_status(&self) -> Option<&'a FlowStatus> {
         let held = self.held()?;
         self.status.filter(|status| status.report.token.same_owner(held.token))

@@ -1,4 +1,5 @@
-//! A node tells every director which flows it holds. It says so itself, so they are found without any server.
+//! Advertises a node's flows to every director. The node does this itself, so its flows can be located even when no
+//! server is available.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,13 +26,14 @@ use crate::{
 };
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Without a quorum nobody takes a dead node's flows, and only its silence tells.
+/// How long a node's advertisement stays valid. Without a quorum a dead node's flows are not reassigned, so only this
+/// expiry reveals that the node is gone.
 const TTL: Duration = Duration::from_secs(12);
 
-/// Starts to advertise the node whose API is bound there, if it has directors.
+/// Starts advertising this node, whose API is bound to `api`. Does nothing if no directors are configured.
 ///
 /// # Errors
-/// Its own address is no URL.
+/// Fails if the node's own address does not form a valid URL.
 pub fn start(config: &Config, api: SocketAddr, settings: &ApiSettings, node: NodeHandle) -> Result<(), StartError> {
     if config.directors.is_empty() {
         return Ok(());
@@ -58,7 +60,8 @@ struct Advertiser {
     calls: JoinSet<(BaseUrl, Result<DirectorsView, String>)>,
 }
 
-/// The last call of one director. One that hangs holds up no other.
+/// The state of the latest request to one director. Each director is tracked separately, so that a hanging request does
+/// not delay the others.
 #[derive(Default)]
 struct Told {
     generation: u64,
@@ -79,7 +82,7 @@ impl Advertiser {
             self.directors.configure(&configured.borrow());
             self.directors.forget(now());
             shown.send_replace(self.directors.heard(now()).collect());
-            // A second process with this node's name gets no session, and so says nothing.
+            // Advertise only with a session. A second process with this node's name gets none, and so never advertises.
             let started = node.status().borrow().session.map_or(self.ad.started, |session| session.0);
             let flows = node.held_flows().await;
             if (started, &flows) != (self.ad.started, &self.ad.flows) {
@@ -110,7 +113,7 @@ impl Advertiser {
         while let Some(Ok((director, answer))) = self.calls.try_join_next() {
             let told = self.told.entry(director.clone()).or_default();
             if let (Err(why), false) = (&answer, told.has_failed) {
-                warn!(%director, why, "a director does not take this node's flows; it is called on");
+                warn!(%director, why, "cannot advertise this node's flows to a director; retrying");
             }
             (told.is_under_way, told.has_failed) = (false, answer.is_err());
             for other in answer.unwrap_or_default().directors {

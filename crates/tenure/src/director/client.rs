@@ -1,4 +1,4 @@
-//! Calls of directors, by nodes and by other directors.
+//! The HTTP client with which nodes and other directors call a director.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,13 +17,14 @@ use crate::{
     runtime::error::StartError,
 };
 
-/// A whole table is a few megabytes.
+/// Maximum time for a request to a director. A complete table can be a few megabytes.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
 pub(super) struct DirectorClient {
     clients: NeighbourClients,
     access: Access,
-    /// A director that wants tokens believes nobody who has not shown the cluster's certificate.
+    /// Whether only HTTPS is allowed. A director that requires API tokens trusts only directors that present the
+    /// cluster's certificate.
     needs_tls: bool,
 }
 
@@ -47,7 +48,9 @@ impl DirectorClient {
         body: &impl Serialize,
     ) -> Result<T, String> {
         if self.needs_tls && !director.as_str().starts_with("https:") {
-            return Err("directors with a secret are called by https://".to_owned());
+            return Err(
+                "a director that has a cluster secret can only call other directors at https:// URLs".to_owned()
+            );
         }
         let call = self
             .clients
@@ -55,7 +58,7 @@ impl DirectorClient {
             .map_err(|error| error.to_string())?;
         let answer = call.json(body).timeout(ANSWER_WITHIN).send().await.map_err(|error| match innermost(&error) {
             why if why.starts_with("invalid peer certificate") => {
-                format!("{why}; do both have the same TENURE_SECRET?")
+                format!("{why}; check that both processes have the same TENURE_SECRET")
             }
             why => why,
         })?;
@@ -64,7 +67,7 @@ impl DirectorClient {
             status => Err(answer
                 .json()
                 .await
-                .map_or_else(|_| format!("it answers {status}"), |it: Problem| it.detail.clone())),
+                .map_or_else(|_| format!("the director responded with {status}"), |it: Problem| it.detail.clone())),
         }
     }
 }

@@ -21,20 +21,28 @@ impl Counters {
         self.answers.get_or_create(&[("status", status)]).inc();
     }
 
-    /// These, and what the table holds now.
+    /// Returns a registry with these counters and with gauges for the current contents of `table`.
     pub(crate) fn beside(&self, table: &Director) -> Registry {
         let (mut all, now) = (Registry::with_prefix("tenure_director"), now());
-        all.register("answers", "Answers to clients, by status", self.answers.clone());
-        all.register("questions", "Questions to other directors", self.questions.clone());
-        all.register("pages", "Answers to other directors", self.pages.clone());
-        all.register("page_bytes", "The size of those", self.page_bytes.clone());
+        all.register("answers", "Number of responses to clients, by HTTP status", self.answers.clone());
+        all.register("questions", "Number of sync requests sent to other directors", self.questions.clone());
+        all.register("pages", "Number of sync responses sent to other directors", self.pages.clone());
+        all.register(
+            "page_bytes",
+            "Total size of the sync responses sent to other directors, in bytes",
+            self.page_bytes.clone(),
+        );
         let offered = table.ads().filter(|(name, it)| it.ad.offers() && table.withheld(now, name).is_none()).count();
         let heard = table.directors(now).filter(|(_, age)| *age < ADVERTISE_EVERY).count();
         for (name, help, value) in [
-            ("services", "Services that are known", table.ads().count()),
-            ("offered", "Services that clients are sent to", offered),
-            ("directors", "Directors that were heard within ten seconds, with this one", heard),
-            ("settled", "1 if it knows every service", usize::from(table.is_settled(now))),
+            ("services", "Number of services that this director knows", table.ads().count()),
+            ("offered", "Number of services that clients are currently redirected to", offered),
+            ("directors", "Number of directors seen within the last ten seconds, including this one", heard),
+            (
+                "settled",
+                "1 if this director's table of services is complete, otherwise 0",
+                usize::from(table.is_settled(now)),
+            ),
         ] {
             all.register(name, help, ConstGauge::new(value as i64));
         }

@@ -1,4 +1,4 @@
-//! From `--directors` to directors: a URL with a path is a document that lists some.
+//! Resolves `--directors` to director URLs. A URL with a path refers to a discovery document that lists directors.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -14,11 +14,11 @@ use crate::{
 };
 
 const READ_EVERY: Duration = Duration::from_secs(60);
-/// While a document has never been read.
+/// The interval between attempts while any discovery document has never been read successfully.
 const TRY_EVERY: Duration = Duration::from_secs(5);
 const READ_WITHIN: Duration = Duration::from_secs(5);
 
-/// Ours, or the metadata of a Pelican federation.
+/// A discovery document: either Tenure's list of directors or the metadata of a Pelican federation.
 #[derive(Deserialize)]
 struct Listing {
     directors: Option<Vec<DirectorView>>,
@@ -26,10 +26,10 @@ struct Listing {
     director_endpoint: Option<String>,
 }
 
-/// The directors that one configured URL stands for.
+/// Resolves one configured URL to director URLs.
 ///
 /// # Errors
-/// It is a document, which cannot be read or lists nobody.
+/// Fails if the URL refers to a discovery document that cannot be read or lists no directors.
 pub async fn resolve(url: &BaseUrl) -> Result<Vec<BaseUrl>, String> {
     if !url.has_path() {
         return Ok(vec![url.clone()]);
@@ -38,7 +38,7 @@ pub async fn resolve(url: &BaseUrl) -> Result<Vec<BaseUrl>, String> {
         let client = http::public().https_only(url.as_str().starts_with("https:")).timeout(READ_WITHIN).build()?;
         client.get(url.as_str()).send().await?.error_for_status()?.json().await
     };
-    let listing: Listing = read.await.map_err(|error| format!("{url} cannot be read: {}", innermost(&error)))?;
+    let listing: Listing = read.await.map_err(|error| format!("cannot read {url}: {}", innermost(&error)))?;
     let ours = listing.directors.into_iter().flatten().map(|director| director.url);
     let mut all: Vec<BaseUrl> = ours.chain(listing.director_advertise_endpoints.into_iter().flatten()).collect();
     all.extend(listing.director_endpoint.filter(|_| all.is_empty()).and_then(|url| BaseUrl::new(&url).ok()));
@@ -49,14 +49,18 @@ pub async fn resolve(url: &BaseUrl) -> Result<Vec<BaseUrl>, String> {
     }
 }
 
-/// The directors that these stand for, after each round of reads. A document that fails counts as it was last read.
+/// Resolves the configured URLs periodically, and publishes the directors after each round. If a document cannot be
+/// read, its last contents are used.
 pub(super) fn follow(given: Vec<BaseUrl>) -> watch::Receiver<Vec<BaseUrl>> {
     let (tell, told) = watch::channel(given.iter().filter(|url| !url.has_path()).cloned().collect());
     tokio::spawn(async move {
         let mut known = BTreeMap::new();
         loop {
             for (at, read) in join_all(given.iter().map(resolve)).await.into_iter().enumerate() {
-                known.extend(read.map(|urls| (at, urls)).map_err(|why| warn!("the list of directors: {why}")));
+                known.extend(
+                    read.map(|urls| (at, urls))
+                        .map_err(|why| warn!("cannot refresh the list of directors: {why}; retrying")),
+                );
             }
             tell.send_replace(known.values().flatten().cloned().collect());
             sleep(if known.len() < given.len() { TRY_EVERY } else { READ_EVERY }).await;

@@ -1,4 +1,5 @@
-//! The one thing that a director writes down, because nobody repeats it.
+//! The file in which a director saves downtimes. They are its only persistent state because, unlike advertisements,
+//! they are sent only once.
 
 use std::{
     fs::{self, File},
@@ -16,24 +17,28 @@ const FORMAT: u32 = 1;
 
 pub(super) struct DowntimeFile {
     path: PathBuf,
-    /// What it holds, by [`Director::downtimes_version`]; none before this process has written it.
+    /// The [`Director::downtimes_version`] that the file holds, or `None` until this process has written it.
     pub(super) version: Option<u64>,
 }
 
 #[derive(Serialize, Deserialize)]
 struct Content {
     format: u32,
-    /// The time of day: no other clock outlasts a reboot.
+    /// The wall-clock time of the write in Unix milliseconds. No other clock survives a reboot.
     written_ms: u64,
     downtimes: Vec<Downtime>,
 }
 
 impl DowntimeFile {
-    /// Tells the director what was written before. Directors of one machine may share the directory.
+    /// Loads the saved downtimes into `director`. The file name includes the port, so directors on one machine can
+    /// share a directory.
     pub(super) fn open(dir: &Path, port: u16, director: &mut Director) -> Result<DowntimeFile, String> {
         let file = DowntimeFile { path: dir.join(format!("downtimes-{port}.json")), version: None };
         let unreadable = |why: String| {
-            format!("{}: {why}; without this file, downtimes are learned from the other directors", file.path.display())
+            format!(
+                "cannot read {}: {why}; remove the file to fetch the downtimes from the other directors instead",
+                file.path.display()
+            )
         };
         let bytes = match fs::read(&file.path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(file),
@@ -41,7 +46,7 @@ impl DowntimeFile {
         };
         let content: Content = serde_json::from_slice(&bytes).map_err(|error| unreadable(error.to_string()))?;
         if content.format > FORMAT {
-            return Err(unreadable("a later release wrote it".to_owned()));
+            return Err(unreadable("it was written by a later release".to_owned()));
         }
         director.restore(
             now().before(Duration::from_millis(time_of_day().saturating_sub(content.written_ms))),
@@ -50,7 +55,7 @@ impl DowntimeFile {
         Ok(file)
     }
 
-    /// All or nothing, by a rename.
+    /// Replaces the file atomically, by renaming a temporary file.
     pub(super) fn write(&self, downtimes: Vec<Downtime>) -> Result<(), String> {
         let (new, dir) = (self.path.with_extension("new"), self.path.with_file_name("."));
         let write = || {
@@ -66,7 +71,7 @@ impl DowntimeFile {
             File::open(&dir)?.sync_all()
         };
         write().map_err(|error: io::Error| {
-            format!("{} cannot be written: {error}; --data names the directory", self.path.display())
+            format!("cannot write {}: {error}; use --data to choose another directory", self.path.display())
         })
     }
 }

@@ -1,4 +1,4 @@
-//! A director's process, from its settings to its end.
+//! Starts, runs and shuts down a director process.
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -27,20 +27,23 @@ use crate::{
 };
 
 const TICK: Duration = Duration::from_millis(50);
-/// The port stays closed for so long at most while another director's table is awaited: a client that is refused tries
-/// the next address, and one that is told 503 does not.
+/// Maximum time to keep the port closed while waiting for another director's table. A client whose connection is
+/// refused tries the next address, whereas one that gets a 503 does not.
 const TABLE_WITHIN: Duration = Duration::from_secs(2);
 const BACKLOG: u32 = 4096;
 
-/// Runs a director until it is told to stop.
+/// Runs a director until it receives a shutdown signal.
 ///
 /// # Errors
-/// What keeps it from starting, with the remedy.
+/// Returns the reason why the director cannot start, with a remedy.
 pub async fn run(DirectorConfig { process: config, url }: DirectorConfig) -> Result<(), StartError> {
     let mut signals = Signals::new()?;
     raise_limit();
     let no_port = |error| {
-        StartError(format!("the director cannot listen on {}: {error}; choose another with --listen", config.api))
+        StartError(format!(
+            "the director cannot listen on {}: {error}; choose another address with --listen",
+            config.api
+        ))
     };
     let (socket, bound) = bind(config.api).map_err(no_port)?;
     let url = url.map_or_else(|| config.url(bound), Ok).map_err(StartError)?;
@@ -70,7 +73,7 @@ pub async fn run(DirectorConfig { process: config, url }: DirectorConfig) -> Res
     live.save().await.map_err(StartError)
 }
 
-/// The port is ours, and still refuses callers.
+/// Binds the port without listening, so that connections are still refused.
 fn bind(address: SocketAddr) -> io::Result<(TcpSocket, SocketAddr)> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.set_reuseaddr(true)?;
@@ -105,7 +108,7 @@ async fn ask(live: Arc<LiveDirector>, client: Arc<DirectorClient>, director: Bas
         Ok(page) => live.table().merge(now(), &director, page),
         Err(why) => {
             if live.table().failed(now(), &director) && director != question.url {
-                warn!(%director, why, "a director gives no table; it is asked on");
+                warn!(%director, why, "cannot fetch the table from a director; retrying");
             }
         }
     }

@@ -1,5 +1,4 @@
-//! With what people and programs call the API: tokens that are signed, not stored, so that every node can check them,
-//! without a quorum, too.
+//! API tokens. They are signed rather than stored, so every node can verify them, even without a quorum.
 
 use std::{
     collections::BTreeSet,
@@ -16,44 +15,44 @@ use super::{
     secret::Secrets,
 };
 
-/// What a token begins with.
+/// The prefix of every API token.
 const KIND: &str = "tenure1";
 const DAY: u64 = 86_400;
 
-/// What the caller may do.
+/// The permissions that an API token grants.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum AccessRole {
-    /// Look.
+    /// Read-only access.
     Read,
-    /// Change things, too.
+    /// Read and write access.
     Admin,
-    /// Advertise one service to directors: see [`Access::to_advertise`].
+    /// Permission to advertise one service to directors; see [`Access::to_advertise`].
     Advertise,
-    /// Ask directors what is new, and so become one.
+    /// Permission to sync with directors, and so to act as one.
     Director,
 }
 
-/// Who calls.
+/// The identity and permissions of an API caller, as stated in its token.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Access {
-    /// What it may do.
+    /// The caller's permissions.
     pub role: AccessRole,
-    /// For people: it stands in the log beside each change.
+    /// The caller's name, which is logged with each change that it requests.
     pub name: String,
-    /// The last day on which it counts, as `YYYYMMDD`.
+    /// The last day on which the token is valid, as `YYYYMMDD`.
     pub until: String,
 }
 
-/// Tells of tokens that end soon, once a day each.
+/// Limits warnings about expiring API tokens to one per token name and day.
 #[derive(Debug, Default)]
 pub struct Reminder(Mutex<BTreeSet<(String, String)>>);
 
-/// From so many days before its end on a token's end is told.
+/// The number of days before a token's expiry at which warnings begin.
 const REMINDED: u64 = 14;
 
 impl Reminder {
-    /// Whether it is to be told today that this one ends soon. Nodes and commands make some for a day; nobody has to
-    /// renew those.
+    /// Returns whether to warn now that this token expires soon. Tokens that expire by tomorrow are ignored, because
+    /// nodes and commands generate one-day tokens that need no renewal.
     pub fn is_due(&self, access: &Access) -> bool {
         if access.until <= day(1) || access.until > day(REMINDED) {
             return false;
@@ -64,18 +63,18 @@ impl Reminder {
     }
 }
 
-/// Why a token is none.
+/// The reason why an API token is invalid.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Invalid {
-    /// It has not the form of one.
+    /// The text does not have the format of a token.
     Malformed,
-    /// It was not signed with a secret of this cluster.
+    /// The token was not signed with any of this cluster's secrets.
     Foreign,
-    /// It ended on that day.
+    /// The token has expired; this was its last valid day.
     Over(String),
 }
 
-/// The day that is so many days from now, as tokens write it.
+/// Returns the UTC date `ahead` days from now, as `YYYYMMDD`.
 pub fn day(ahead: u64) -> String {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |now| now.as_secs());
     let then = i64::try_from(now.saturating_add(ahead.saturating_mul(DAY))).unwrap_or(i64::MAX);
@@ -83,7 +82,7 @@ pub fn day(ahead: u64) -> String {
     format!("{:04}{:02}{:02}", then.year(), then.month() as u8, then.day())
 }
 
-/// Whether a token may have that name: dots part it.
+/// Returns whether `name` is a valid token name. Dots are not allowed, because they separate the parts of a token.
 pub fn is_name(name: &str) -> bool {
     (1..=63).contains(&name.len()) && name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_'))
 }
@@ -100,13 +99,14 @@ impl AccessRole {
 }
 
 impl Access {
-    /// For that service, with those paths and all below them. They stand in its name, `files:/a:/b`, with `+` for a dot.
+    /// Returns the permission to advertise `service` with `paths` and everything below them. The scope is encoded in
+    /// the token's name, as in `files:/a:/b`, with `+` in place of each dot.
     pub fn to_advertise(service: &ServiceName, paths: &[Prefix], until: String) -> Access {
         let name = paths.iter().fold(service.to_string(), |name, path| format!("{name}:{path}"));
         Access { role: AccessRole::Advertise, name: name.replace('.', "+"), until }
     }
 
-    /// The service and the paths, if it may advertise these and do nothing else.
+    /// Returns the service and paths that this token may advertise, or `None` if it has another role.
     pub fn advertises(&self) -> Option<(String, Vec<Prefix>)> {
         let name = (self.role == AccessRole::Advertise).then(|| self.name.replace('+', "."))?;
         let mut parts = name.split(':');
@@ -117,30 +117,32 @@ impl Access {
         format!("{KIND}.{}.{}.{}", self.role.as_str(), self.name, self.until)
     }
 
-    /// The token that says so.
+    /// Creates a token for this access, signed with the first secret.
     ///
     /// # Errors
-    /// None that could be expected.
+    /// Fails only if key derivation fails, which is not expected.
     pub fn token(&self, secrets: &Secrets) -> Result<String, Broken> {
-        let first = secrets.iter().next().ok_or("there is no secret")?;
+        let first = secrets.iter().next().ok_or("there is no cluster secret")?;
         let (said, authority) = (self.said(), public_key(secrets)?);
         let signature = hmac::sign(&key(first)?, said.as_bytes());
         Ok(format!("{said}.{}.{}", hex::encode(signature), hex::encode(authority)))
     }
 
-    /// For nodes, of which one may know another secret first: a token for each, with commas between them.
+    /// Creates one token per secret, separated by commas. Nodes send these to each other, because during a secret
+    /// rotation the receiver may know only one of the secrets.
     ///
     /// # Errors
-    /// None that could be expected.
+    /// Fails only if key derivation fails, which is not expected.
     pub fn tokens(&self, secrets: &Secrets) -> Result<String, Broken> {
         let all: Result<Vec<String>, Broken> = secrets.each().map(|secret| self.token(&secret)).collect();
         Ok(all?.join(","))
     }
 
-    /// What a token says, if it counts on that day; of several the first that does.
+    /// Verifies a comma-separated list of tokens, and returns the access granted by the first one that is valid on
+    /// `today`.
     ///
     /// # Errors
-    /// None does.
+    /// If no token is valid, returns the reason why the first one is not.
     pub fn check(tokens: &str, secrets: &Secrets, today: &str) -> Result<Access, Invalid> {
         let mut checked = tokens.split(',').map(|token| Access::check_one(token, secrets, today));
         let first = checked.next().unwrap_or(Err(Invalid::Malformed));
@@ -164,7 +166,8 @@ impl Access {
     }
 }
 
-/// The cluster to which a token belongs, for those who call it.
+/// Returns the public key of the cluster's certificate authority, which is embedded in the token so that clients can
+/// verify the server.
 pub fn cluster_of(token: &str) -> Option<[u8; 32]> {
     let (_, authority) = token.trim().strip_prefix(KIND)?.rsplit_once('.')?;
     hex::decode(authority).ok()?.try_into().ok()

@@ -1,4 +1,5 @@
-//! What a secret makes of a process: an authority that is the same everywhere, and a certificate of its own.
+//! Derives TLS credentials from the cluster secret: a certificate authority that is identical in every process, and a
+//! certificate for this process.
 
 use std::{error::Error, sync::Arc};
 
@@ -21,39 +22,41 @@ use rustls::{
 
 use super::secret::Secrets;
 
-/// Every node's certificate has this name, and a client that calls a node checks it.
+/// The DNS name in every node's peer certificate, which connecting nodes verify.
 pub const PEER: &str = "peer.tenure";
-/// And the one that its API shows has this.
+/// The DNS name in every node's API certificate.
 const API: &str = "api.tenure";
-/// What nodes and `tenure` say when they call an API (as a protocol that is never chosen), to be shown that certificate.
+/// An ALPN protocol that nodes and the `tenure` command offer in order to get the API certificate derived from the
+/// secret. It is never negotiated.
 pub(super) const MEMBERS: &[u8] = b"tenure";
-/// An Ed25519 private key in PKCS#8, up to its 32 bytes (RFC 8410).
+/// The PKCS#8 encoding of an Ed25519 private key, without the final 32 key bytes (RFC 8410).
 const ED25519: [u8; 16] = *b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 
-/// What cannot be: a derived key that is none.
+/// An error in deriving keys or in building TLS configurations from them. It is not expected unless the operator's
+/// certificate files are invalid.
 pub type Broken = Box<dyn Error + Send + Sync>;
 
-/// How a node calls others, and is called.
+/// A node's TLS configurations.
 #[derive(Clone, Debug)]
 pub struct Ends {
-    /// For calls of other nodes.
+    /// The configuration for connections to other nodes.
     pub client: Arc<ClientConfig>,
-    /// For calls from other nodes.
+    /// The configuration for connections from other nodes.
     pub server: Arc<ServerConfig>,
-    /// For callers of the API, who have no certificate.
+    /// The configuration for API clients, which present no certificate.
     pub api: Arc<ServerConfig>,
 }
 
-/// 32 bytes for one purpose: keys for two purposes have nothing in common.
+/// Derives a 32-byte key for `purpose`. Keys for different purposes are independent.
 pub(super) fn derive(secret: &[u8], purpose: &str) -> Result<[u8; 32], Broken> {
     let mut key = [0; 32];
     let secret = Salt::new(HKDF_SHA256, b"tenure 1").extract(secret);
     let filled = secret.expand(&[purpose.as_bytes()], HKDF_SHA256).and_then(|material| material.fill(&mut key));
-    filled.map_err(|_| "no key could be derived")?;
+    filled.map_err(|_| "cannot derive a key from the cluster secret")?;
     Ok(key)
 }
 
-/// The same key and name in every process that knows the secret.
+/// Derives the certificate authority, whose key and name are the same in every process that knows the secret.
 fn authority(secret: &[u8]) -> Result<(CertificateParams, KeyPair), Broken> {
     let pkcs8 = [&ED25519[..], &derive(secret, "node authority")?].concat();
     let key = KeyPair::from_pkcs8_der_and_sign_algo(&PrivatePkcs8KeyDer::from(pkcs8), &PKCS_ED25519)?;
@@ -67,11 +70,11 @@ fn name_of(authority: &[u8]) -> String {
     format!("tenure {}", hex::encode(&authority[..authority.len().min(4)]))
 }
 
-/// For a node of that name, whose API is called under `names`. It is taken, and takes others, if both know one of the
-/// secrets.
+/// Builds the TLS configurations for the node `node`, whose API is reached at the host names `names`. Two nodes accept
+/// each other if they have at least one secret in common.
 ///
 /// # Errors
-/// None that could be expected.
+/// Fails only if key or certificate generation fails, which is not expected.
 pub fn ends(node: &str, names: &[String], secrets: &Secrets) -> Result<Ends, Broken> {
     let authorities = secrets.iter().map(authority).collect::<Result<Vec<_>, _>>()?;
     let (roots, provider) = (Arc::new(roots(&authorities)?), Arc::new(provider::default_provider()));
@@ -79,7 +82,7 @@ pub fn ends(node: &str, names: &[String], secrets: &Secrets) -> Result<Ends, Bro
     let callers = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider)).build()?;
     let client = ClientConfig::builder_with_provider(Arc::clone(&provider)).with_protocol_versions(&[&TLS13])?;
     let server = ServerConfig::builder_with_provider(Arc::clone(&provider)).with_protocol_versions(&[&TLS13])?;
-    // Browsers and older clients know this kind of key, and not all of them TLS 1.3.
+    // The API uses an ECDSA key and also allows TLS 1.2, for compatibility with browsers and older clients.
     let names: Vec<String> = [API, "localhost", "127.0.0.1", "::1"]
         .into_iter()
         .map(str::to_owned)
@@ -96,15 +99,15 @@ pub fn ends(node: &str, names: &[String], secrets: &Secrets) -> Result<Ends, Bro
     })
 }
 
-/// A certificate of the first authority, and the way to it from the others: a node that knows one of the secrets only
-/// finds our certificate, so that the order in which nodes learn a new one does not matter.
+/// Generates a certificate signed by the first authority, with a chain in which each other authority cross-signs the
+/// first. A node that knows only one of the secrets can then verify it, so nodes can receive a new secret in any order.
 fn certificate(
     authorities: &[(CertificateParams, KeyPair)],
     node: &str,
     names: &[String],
     kind: &'static SignatureAlgorithm,
 ) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), Broken> {
-    let [(first, first_key), others @ ..] = authorities else { return Err("there is no secret".into()) };
+    let [(first, first_key), others @ ..] = authorities else { return Err("there is no cluster secret".into()) };
     let (mut leaf, key) = (CertificateParams::new(names)?, KeyPair::generate_for(kind)?);
     leaf.distinguished_name.push(DnType::CommonName, node);
     let mut chain = vec![leaf.signed_by(&key, &Issuer::from_params(first, first_key))?.der().clone()];
@@ -114,31 +117,31 @@ fn certificate(
     Ok((chain, PrivatePkcs8KeyDer::from(key.serialize_der()).into()))
 }
 
-/// The public key of the first secret's authority: 32 bytes that tell a cluster from all others.
+/// Returns the public key of the first secret's authority. These 32 bytes identify the cluster.
 ///
 /// # Errors
-/// None that could be expected.
+/// Fails only if key derivation fails, which is not expected.
 pub fn public_key(secrets: &Secrets) -> Result<[u8; 32], Broken> {
-    let first = secrets.iter().next().ok_or("there is no secret")?;
+    let first = secrets.iter().next().ok_or("there is no cluster secret")?;
     Ok(authority(first)?.1.public_key_raw().try_into()?)
 }
 
-/// The certificates of all authorities in PEM, for programs that want a file.
+/// Returns the certificates of all authorities as PEM, for programs that need a CA file.
 ///
 /// # Errors
-/// None that could be expected.
+/// Fails only if key derivation fails, which is not expected.
 pub fn certificates(secrets: &Secrets) -> Result<String, Broken> {
     let pem = |secret| authority(secret).and_then(|(params, key)| Ok(params.self_signed(&key)?.pem()));
     secrets.iter().map(pem).collect()
 }
 
-/// For calls of the API of a cluster whose authority has that public key, wherever it answers; and of what stands
-/// before it with a certificate that the system trusts.
+/// Returns a client configuration that trusts the API of the cluster whose authority has `public_key`, at any address.
+/// It also trusts a proxy in front of the API whose certificate the system trusts.
 ///
 /// # Errors
-/// The system's certificates cannot be used.
+/// Fails if the system's root certificates cannot be used.
 pub fn client_of(public_key: &[u8; 32]) -> Result<ClientConfig, Broken> {
-    // SET { SEQUENCE { commonName, UTF8String } } and { Ed25519, BIT STRING }, as X.509 has them.
+    // These are the X.509 DER encodings of SET { SEQUENCE { commonName, UTF8String } } and { Ed25519, BIT STRING }.
     let subject = [b"\x31\x18\x30\x16\x06\x03\x55\x04\x03\x0c\x0f", name_of(public_key).as_bytes()].concat();
     let key = [b"\x30\x05\x06\x03\x2b\x65\x70\x03\x21\x00", &public_key[..]].concat();
     let anchor = TrustAnchor { subject: subject.into(), subject_public_key_info: key.into(), name_constraints: None };
@@ -146,21 +149,21 @@ pub fn client_of(public_key: &[u8; 32]) -> Result<ClientConfig, Broken> {
     client_that_trusts(RootCertStore { roots: vec![anchor] }, system)
 }
 
-/// For calls of the API of nodes that know one of the secrets.
+/// Returns a client configuration that trusts the API of any node that knows one of `secrets`.
 ///
 /// # Errors
-/// None that could be expected.
+/// Fails only if key derivation fails, which is not expected.
 pub fn client_of_members(secrets: &Secrets) -> Result<ClientConfig, Broken> {
     let authorities = secrets.iter().map(authority).collect::<Result<Vec<_>, _>>()?;
     client_that_trusts(roots(&authorities)?, RootCertStore::empty())
 }
 
-/// For calls without TLS.
+/// Returns a client configuration that trusts no certificate, for clients that use only plain HTTP.
 pub fn client_of_nobody() -> ClientConfig {
     client_of_roots(RootCertStore::empty())
 }
 
-/// For calls of services that whole machines trust.
+/// Returns a client configuration that trusts the system's root certificates.
 pub fn client_of_the_system() -> ClientConfig {
     client_of_roots(system())
 }
@@ -173,7 +176,8 @@ fn system() -> RootCertStore {
 
 fn client_of_roots(roots: RootCertStore) -> ClientConfig {
     let client = ClientConfig::builder_with_provider(Arc::new(provider::default_provider()));
-    let client = client.with_safe_default_protocol_versions().expect("the provider has the usual versions");
+    let client =
+        client.with_safe_default_protocol_versions().expect("the ring provider supports the default TLS versions");
     client.with_root_certificates(roots).with_no_client_auth()
 }
 
@@ -198,7 +202,8 @@ fn roots(authorities: &[(CertificateParams, KeyPair)]) -> Result<RootCertStore, 
     Ok(roots)
 }
 
-/// A node of the cluster is one whatever it is called: addresses come and go.
+/// A verifier that accepts a cluster certificate under any host name, because node addresses change. Other certificates
+/// are verified normally against the system's roots, if there are any.
 #[derive(Debug)]
 struct Trust {
     cluster: Arc<WebPkiServerVerifier>,

@@ -1,5 +1,5 @@
-//! Certificates that people made themselves: one for the API that browsers know, and an authority of their own for the
-//! nodes.
+//! Certificates supplied by the operator: an API certificate that browsers trust, and optionally a certificate
+//! authority for the nodes.
 
 use std::{
     fs,
@@ -30,10 +30,11 @@ use x509_cert::{Certificate, der::Decode as _};
 use super::authority::{Broken, Ends, MEMBERS, PEER};
 
 const DAY_SECONDS: u64 = 24 * 3600;
-/// A certificate is reported so many days before it expires.
+/// The number of days before a certificate's expiry at which warnings begin.
 const WARNING_DAYS: u64 = 14;
 
-/// What to say about a certificate that expires at that time, if it is soon. Both times are in Unix seconds.
+/// Returns a warning if a certificate that expires at `expires` has expired or will soon. Both times are in Unix
+/// seconds.
 pub fn expiry_warning(expires: u64, now: u64) -> Option<String> {
     let when = match expires.checked_sub(now).map(|left| left / DAY_SECONDS) {
         None => "has expired".to_owned(),
@@ -41,22 +42,25 @@ pub fn expiry_warning(expires: u64, now: u64) -> Option<String> {
         Some(days @ ..WARNING_DAYS) => format!("expires in less than {} days", days + 1),
         Some(_) => return None,
     };
-    Some(format!("the certificate of --tls-cert or --tls-ca {when}; replace the file, which is read without a restart"))
+    Some(format!(
+        "the certificate in --tls-cert or --tls-ca {when}; replace the file (it is reloaded without a restart)"
+    ))
 }
 
-/// Where they are, in PEM.
+/// The paths of the operator's PEM files.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Files {
-    /// What this node shows.
+    /// The certificate chain that this node presents.
     pub cert: PathBuf,
-    /// Its key.
+    /// The private key of the certificate.
     pub key: PathBuf,
-    /// Who signs the certificates of nodes; none: what follows from the secret.
+    /// The authority that signs the nodes' certificates. If `None`, nodes use the authority derived from the secret.
     pub ca: Option<PathBuf>,
 }
 
 impl Files {
-    /// Differs when one of them does. One that cannot be read now is told when it is used.
+    /// Returns a hash of the files' contents, to detect changes. An unreadable file counts as empty; the error is
+    /// reported when the file is loaded.
     pub(super) fn mark(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
         for file in [Some(&self.cert), Some(&self.key), self.ca.as_ref()].into_iter().flatten() {
@@ -65,7 +69,8 @@ impl Files {
         hasher.finish()
     }
 
-    /// When the first certificate of the node's chain expires, or the last of the trusted authorities, in Unix seconds.
+    /// Returns when the files stop being usable, in Unix seconds: the earliest expiry in the node's chain, or the
+    /// latest expiry among the trusted authorities if that is sooner.
     pub(super) fn expires(&self) -> Option<u64> {
         let ends = |file: &PathBuf| {
             let all = pem::certificates("", &file.display().to_string()).unwrap_or_default().into_iter();
@@ -75,10 +80,10 @@ impl Files {
         ends(&self.cert).chain(self.ca.as_ref().and_then(|ca| ends(ca).max())).min()
     }
 
-    /// What a node shows and trusts with them.
+    /// Loads the files into a node's TLS configurations.
     ///
     /// # Errors
-    /// What is wrong with a file.
+    /// Fails if a file cannot be read or is invalid.
     pub(super) fn change(&self, ends: &mut Ends) -> Result<(), Broken> {
         let provider = Arc::new(provider::default_provider());
         let [cert, key] = [&self.cert, &self.key].map(|file| file.display().to_string());
@@ -92,12 +97,14 @@ impl Files {
             roots.add(certificate)?;
         }
         let roots = Arc::new(roots);
-        // Others would refuse it, and only they would be told.
+        // Verify our own certificate now. Otherwise other nodes would reject it, and only their logs would show why.
         let own = pem::certificates("tls-cert", &cert)?;
         let judge = WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider)).build()?;
         if let [leaf, chain @ ..] = &own[..] {
             let taken = judge.verify_server_cert(leaf, chain, &ServerName::try_from(PEER)?, &[], UnixTime::now());
-            taken.map_err(|error| format!("tls-cert {cert}: nodes would not take it for {PEER}: {error}"))?;
+            taken.map_err(|error| {
+                format!("tls-cert {cert}: other nodes would not accept this certificate for {PEER}: {error}")
+            })?;
         }
         let signed = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider)).build()?;
         let client = ClientConfig::builder_with_provider(Arc::clone(&provider)).with_protocol_versions(&[&TLS13])?;
@@ -108,7 +115,8 @@ impl Files {
     }
 }
 
-/// Nodes and `tenure` know the API by the cluster's secret, everybody else by the people's own certificate.
+/// Selects the API certificate: the one derived from the secret for nodes and the `tenure` command, and the operator's
+/// for all other clients.
 #[derive(Debug)]
 struct Shown {
     to_members: Arc<dyn ResolvesServerCert>,
@@ -122,7 +130,8 @@ impl ResolvesServerCert for Shown {
     }
 }
 
-/// A company's authority signs many things: a node is only who has the name of one.
+/// Accepts only client certificates that are valid for `peer.tenure`, because a company's authority also signs
+/// certificates for many other purposes.
 #[derive(Debug)]
 struct Member(Arc<dyn ClientCertVerifier>);
 

@@ -1,4 +1,4 @@
-//! A port whose callers first say who they are, each beside the others.
+//! A listener that performs the handshakes of incoming connections concurrently, before handing the connections on.
 
 use std::{collections::VecDeque, io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -12,27 +12,28 @@ use tokio::{
 };
 use tracing::{debug, warn};
 
-/// A caller shows who it is within this, and so many do at a time: one that is silent must not shut out all.
+/// Maximum time for a handshake. Up to `MAX_HANDSHAKES` run concurrently, so that a silent client cannot block the
+/// others.
 const HANDSHAKE: Duration = Duration::from_secs(5);
 const HANDSHAKES: usize = 256;
-/// When all places are taken, the oldest caller loses its place once it has had this long.
+/// When all handshake slots are in use, the oldest handshake is aborted once it has run for this long.
 const HANDSHAKE_WHEN_FULL: Duration = Duration::from_millis(250);
-/// How long the system has to recover when it gives no connection.
+/// The delay before retrying after `accept` fails, which gives the system time to recover.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Who has come in, and from where.
+/// An incoming connection that has completed its handshake.
 pub struct Caller {
     /// The connection.
     pub stream: Box<dyn Stream>,
-    /// Its other end.
+    /// The client's address.
     pub from: SocketAddr,
-    /// Whether it is protected by TLS.
+    /// Whether the connection uses TLS.
     pub protected: bool,
-    /// It has taken one of the last files that this process may open.
+    /// Whether the connection uses one of the last file descriptors available to this process.
     pub is_short_of_files: bool,
 }
 
-/// Gives out callers that have been met.
+/// A listener that yields connections once their handshake has completed.
 pub struct TlsGate {
     at: SocketAddr,
     callers: mpsc::Receiver<Caller>,
@@ -40,7 +41,8 @@ pub struct TlsGate {
 }
 
 impl TlsGate {
-    /// Meets each caller on that port. An error of `meet` is a refusal.
+    /// Starts accepting connections on `port`, and runs `handshake` on each. A connection whose handshake fails is
+    /// closed.
     pub fn keep<M, F>(port: TcpListener, meet: M) -> io::Result<TlsGate>
     where
         M: Fn(TcpStream) -> F + Send + 'static,
@@ -50,12 +52,12 @@ impl TlsGate {
         Ok(TlsGate { at: port.local_addr()?, callers, task: tokio::spawn(take(port, meet, met)) })
     }
 
-    /// Where it is.
+    /// Returns the local address of the listener.
     pub fn addr(&self) -> SocketAddr {
         self.at
     }
 
-    /// The next caller; none if the port is closed.
+    /// Returns the next connection, or `None` if the listener is closed.
     pub async fn next(&mut self) -> Option<Caller> {
         self.callers.recv().await
     }
@@ -79,14 +81,14 @@ where
         let oldest = meetings.front().map_or_else(Instant::now, |(since, _)| *since);
         let Ok(Ok(place)) = timeout_at(oldest + HANDSHAKE_WHEN_FULL, Arc::clone(&places).acquire_owned()).await else {
             meetings.pop_front().into_iter().for_each(|(_, meeting)| meeting.abort());
-            // The place is free once that task has been dropped.
+            // Wait for the slot, which is released only when the aborted task has been dropped.
             drop(timeout(PAUSE, places.acquire()).await);
             continue;
         };
         let (stream, from) = match port.accept().await {
             Ok(caller) => caller,
             Err(error) => {
-                warn!(%error, "no connection can be taken now");
+                warn!(%error, "cannot accept a connection; retrying");
                 sleep(PAUSE).await;
                 continue;
             }
@@ -96,12 +98,12 @@ where
         let task = tokio::spawn(async move {
             let _place = place;
             match timeout(HANDSHAKE, meeting).await {
-                // Nobody is there any more only if the port is closed.
+                // Sending fails only if the listener has been closed.
                 Ok(Ok((stream, protected))) => {
                     drop(met.send(Caller { stream, from, protected, is_short_of_files }).await)
                 }
-                Ok(Err(error)) => debug!(%from, "a caller is refused: {error}"),
-                Err(_) => debug!(%from, "a caller did not say who it is"),
+                Ok(Err(error)) => debug!(%from, "rejected a connection: {error}"),
+                Err(_) => debug!(%from, "closed a connection because its handshake timed out"),
             }
         });
         meetings.push_back((Instant::now(), task.abort_handle()));

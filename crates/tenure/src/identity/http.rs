@@ -1,4 +1,4 @@
-//! HTTP calls, with the TLS that goes with a cluster.
+//! HTTP clients with the TLS settings that a cluster needs.
 
 use std::{
     error::Error,
@@ -17,31 +17,31 @@ use super::{
     authority::{self, Broken},
 };
 
-/// A server that does not even accept a connection within this is passed over.
+/// Maximum time to connect to another node before it is skipped.
 const CONNECT_PATIENCE: Duration = Duration::from_secs(1);
 
-/// A client that trusts whom `tls` trusts.
+/// Returns a client builder that uses the TLS configuration `tls` and no proxy.
 pub fn client(tls: ClientConfig) -> ClientBuilder {
     Client::builder().no_proxy().tls_backend_preconfigured(tls)
 }
 
-/// A client for HTTP without TLS.
+/// Returns a client builder for plain HTTP.
 pub fn plain() -> ClientBuilder {
     client(authority::client_of_nobody())
 }
 
-/// A client for services that whole machines trust.
+/// Returns a client builder that trusts the system's root certificates.
 pub fn public() -> ClientBuilder {
     client(authority::client_of_the_system())
 }
 
-/// This process's credentials of AWS, and the clients for its requests. Nothing is looked for before the first request,
-/// so an invalid proxy or CA bundle is reported then.
+/// Returns this process's AWS credential provider and HTTP clients. They are set up lazily, so an invalid proxy or CA
+/// bundle is reported on the first request.
 pub fn aws(connect_within: Duration) -> Provider {
     Provider::configured(Environment::of_this_process(), connect_within)
 }
 
-/// Why a call failed, without the layers through which the error came.
+/// Returns the root cause of a failed request, without the errors that wrap it.
 pub fn innermost(error: &reqwest::Error) -> String {
     let mut why: &dyn Error = error;
     while let Some(deeper) = why.source() {
@@ -50,8 +50,9 @@ pub fn innermost(error: &reqwest::Error) -> String {
     why.to_string()
 }
 
-/// How the API of a node at `addr` (`host:port`) may be called, the better way first. On one machine there is nothing to
-/// protect; and while a cluster gets its first secret, a neighbour may have none yet, or take nobody without it any more.
+/// Returns the URL schemes to try for the node API at `addr` (`host:port`), in order of preference. Loopback needs no
+/// TLS. While a secret is being introduced to a cluster, both are tried: the other node may not have the secret yet, or
+/// may already require it.
 pub fn schemes(identity: Option<&Identity>, addr: &str) -> &'static [&'static str] {
     let is_here = addr.parse::<SocketAddr>().is_ok_and(|addr| addr.ip().is_loopback());
     match identity.filter(|_| !is_here) {
@@ -61,35 +62,36 @@ pub fn schemes(identity: Option<&Identity>, addr: &str) -> &'static [&'static st
     }
 }
 
-/// Calls the APIs of the cluster's other nodes.
+/// HTTP clients for the APIs of the cluster's other nodes.
 #[derive(Debug)]
 pub struct NeighbourClients {
     node: String,
     identity: Option<Arc<Identity>>,
-    /// What the client was made of, for a secret may change.
+    /// The cached TLS client and the keys that it was built from. It is rebuilt when the secret changes.
     client: Mutex<Option<(Arc<DerivedKeys>, Client)>>,
     plain: Client,
 }
 
 impl NeighbourClients {
-    /// Of a node with that name.
+    /// Creates the clients for the node named `node`.
     ///
     /// # Errors
-    /// None that could be expected.
+    /// Fails only if the HTTP client cannot be built, which is not expected.
     pub fn new(node: &str, identity: Option<Arc<Identity>>) -> Result<NeighbourClients, Broken> {
         let plain = plain().connect_timeout(CONNECT_PATIENCE).redirect(Policy::none()).build()?;
         Ok(NeighbourClients { node: node.to_owned(), identity, client: Mutex::default(), plain })
     }
 
-    /// The URLs under which the API at `addr` (`host:port`) may answer, the better one first.
+    /// Returns the base URLs to try for the API at `addr` (`host:port`), in order of preference.
     pub fn urls(&self, addr: &str) -> impl Iterator<Item = String> {
         schemes(self.identity.as_deref(), addr).iter().map(move |scheme| format!("{scheme}://{addr}"))
     }
 
-    /// A call of the node whose API is at `server`, one of its URLs, in the name of this one's caller.
+    /// Builds a request to the node whose base URL is `server`. Over HTTPS it is authenticated as `caller`, or as this
+    /// node if `caller` is `None`.
     ///
     /// # Errors
-    /// None that could be expected.
+    /// Fails only if the token or the TLS client cannot be created, which is not expected.
     pub fn call(
         &self,
         method: Method,
@@ -102,7 +104,8 @@ impl NeighbourClients {
             return Ok(self.plain.request(method, url));
         };
         let known = identity.now();
-        // This node's own word; the clocks of two nodes need not agree on the day.
+        // This node signs the token itself. It is valid until tomorrow, because two nodes' clocks may disagree about
+        // the date.
         let own = || Access { role: AccessRole::Admin, name: self.node.replace('.', "-"), until: String::new() };
         let access = Access { until: access::day(1), ..caller.cloned().unwrap_or_else(own) };
         let tokens = access.tokens(&known.secrets)?;
@@ -115,7 +118,7 @@ impl NeighbourClients {
             return Ok(client.clone());
         }
         let tls = authority::client_of_members(&known.secrets)?;
-        // A redirect (`locate`) is the caller's to follow.
+        // Redirects, such as those of `locate`, are passed back to the original client.
         let client = client(tls).connect_timeout(CONNECT_PATIENCE).redirect(Policy::none()).build()?;
         *made = Some((known, client.clone()));
         Ok(client)

@@ -7,44 +7,49 @@ use std::{
 
 use tenure_connect::{bounded, encoding, secret};
 
-/// The environment variable with the secret. There is no flag: everybody on a machine reads those.
+/// The environment variable that holds the secret. There is no flag for it, because every user on a machine can read a
+/// process's arguments.
 pub const VARIABLE: &str = secret::CLUSTER_VARIABLE;
-/// Any caller is shown a certificate, and can try words against it at leisure.
+/// Minimum length of a secret. Any client can obtain a certificate derived from the secret, and test guesses against it
+/// offline.
 const SHORTEST: usize = 32;
-/// What makes a good one.
-const REMEDY: &str = "`openssl rand -hex 32` makes one";
+/// Advice on generating a strong secret, appended to errors.
+const REMEDY: &str = "generate one with `openssl rand -hex 32`";
 
-/// One secret; several while it is changed. The first is what a node shows, all of them are taken.
+/// The cluster secret, or several during a rotation. A node signs with the first and accepts all of them.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secrets(Vec<String>);
 
 impl Secrets {
-    /// Reads them from text, with blanks or line breaks between them.
+    /// Parses secrets separated by white space.
     ///
     /// # Errors
-    /// There is none, or one that could be guessed.
+    /// Fails if there is no secret, or if one is too short.
     pub fn parse(text: &str) -> Result<Secrets, String> {
         let all: Vec<String> = text.trim_start_matches('\u{feff}').split_whitespace().map(str::to_owned).collect();
         if all.is_empty() {
-            return Err(format!("it is empty; {REMEDY}"));
+            return Err(format!("the secret is empty; {REMEDY}"));
         }
         match all.iter().find(|secret| secret.len() < SHORTEST) {
-            Some(short) => Err(format!("{} characters can be guessed, {SHORTEST} cannot; {REMEDY}", short.len())),
+            Some(short) => Err(format!(
+                "a secret of {} characters is too easy to guess, so at least {SHORTEST} are required; {REMEDY}",
+                short.len()
+            )),
             None => Ok(Secrets(all)),
         }
     }
 
-    /// Each of them; the node's own first.
+    /// Iterates over the secrets, starting with the one that this node signs with.
     pub fn iter(&self) -> impl Iterator<Item = &[u8]> {
         self.0.iter().map(String::as_bytes)
     }
 
-    /// For each of them, the key that wraps the keys of sealed secrets.
+    /// Returns, for each cluster secret, the key that wraps the keys of sealed secrets.
     pub fn sealing_keys(&self) -> Vec<[u8; 32]> {
         self.iter().filter_map(|secret| super::authority::derive(secret, "sealing").ok()).collect()
     }
 
-    /// Each of them alone.
+    /// Iterates over the secrets, each as a separate `Secrets`.
     pub fn each(&self) -> impl Iterator<Item = Secrets> {
         self.0.iter().map(|one| Secrets(vec![one.clone()]))
     }
@@ -56,20 +61,20 @@ impl fmt::Debug for Secrets {
     }
 }
 
-/// Where the secret is.
+/// The source of the cluster secret.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum SecretSource {
-    /// In the environment, which does not change while a process runs.
+    /// The environment variable, which cannot change while the process runs.
     Variable(Secrets),
-    /// In a file, which may.
+    /// A file, which may change while the process runs.
     File(PathBuf),
 }
 
 impl SecretSource {
-    /// What it says now.
+    /// Reads the current secrets.
     ///
     /// # Errors
-    /// The file cannot be read, or holds no good secret.
+    /// Fails if the file cannot be read or holds no valid secret.
     pub fn read(&self) -> Result<Secrets, String> {
         match self {
             SecretSource::Variable(secrets) => Ok(secrets.clone()),
@@ -80,7 +85,7 @@ impl SecretSource {
 
 fn file(path: &Path) -> Result<Secrets, String> {
     let bytes = bounded::read_file(path, secret::MAX_FILE_BYTES).map_err(|error| error.to_string())?;
-    Secrets::parse(&encoding::text_of(&bytes).ok_or("it is not text")?)
+    Secrets::parse(&encoding::text_of(&bytes).ok_or("the file is not text")?)
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Connections between nodes: TLS 1.3, and both sides show that they know the cluster's secret.
+//! Connections between nodes: mutual TLS 1.3, in which both sides prove that they know the cluster secret.
 
 use std::{io, net::SocketAddr, sync::Arc};
 
@@ -14,12 +14,13 @@ use tracing::debug;
 
 use super::{Identity, TlsGate, authority::PEER};
 
-/// What a TLS connection begins with: neither a length of ours nor a word of HTTP does.
+/// The first byte of a TLS connection. Neither our length-prefixed frames nor HTTP requests begin with it.
 const TLS_HANDSHAKE: u8 = 22;
-/// In TLS 1.3 a caller learns only from the first answer whether it was taken. So that comes at once.
+/// The byte that a server sends right after the handshake. In TLS 1.3, a client learns whether its certificate was
+/// accepted only on its first read.
 const TAKEN: u8 = 1;
 
-/// The way to other nodes of a cluster that has a secret: TLS around [`TcpTransport`].
+/// The transport between the nodes of a cluster that has a secret: TLS over [`TcpTransport`].
 #[derive(Clone, Debug)]
 pub struct TlsTransport(pub Arc<Identity>);
 
@@ -38,7 +39,7 @@ impl TlsTransport {
     }
 }
 
-/// Whether a caller begins with TLS. It stays to be read.
+/// Returns whether the client is starting a TLS handshake, without consuming any bytes.
 pub async fn speaks_tls(stream: &TcpStream) -> io::Result<bool> {
     let mut first = [0];
     match stream.peek(&mut first).await? {
@@ -47,7 +48,7 @@ pub async fn speaks_tls(stream: &TcpStream) -> io::Result<bool> {
     }
 }
 
-/// The server's part of a handshake.
+/// Performs the server side of a TLS handshake.
 pub async fn accept(server: Arc<ServerConfig>, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
     stream.set_nodelay(true)?;
     TlsAcceptor::from(server).accept(stream).await
@@ -64,21 +65,25 @@ async fn meet(identity: Arc<Identity>, stream: TcpStream) -> io::Result<(Box<dyn
     Ok((Box::new(stream), true))
 }
 
-/// What the other side's refusal means for people.
+/// Adds the likely cause to a failed handshake's error, in terms that an operator can act on.
 fn in_words(error: io::Error, own_authority: bool) -> io::Error {
     let why = match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
         Some(rustls::Error::InvalidCertificate(
             CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
-        )) if !own_authority => "it is no peer address, but perhaps that of an API",
+        )) if !own_authority => "this is not a peer address; it may be a node's API address",
         Some(rustls::Error::InvalidCertificate(_) | rustls::Error::AlertReceived(_)) if own_authority => {
-            "its certificate or this node's is not taken: both need to be signed by what --tls-ca names, for peer.tenure"
+            "the peer's certificate or this node's was rejected: both must be valid for peer.tenure and \
+             signed by the authority in --tls-ca"
         }
         Some(rustls::Error::InvalidCertificate(_) | rustls::Error::AlertReceived(_)) => {
-            "it has another secret than this node"
+            "the peer has a different cluster secret from this node"
         }
-        Some(rustls::Error::InvalidMessage(_)) => "it does not speak TLS: it has no secret, or is no peer address",
+        Some(rustls::Error::InvalidMessage(_)) => {
+            "the peer does not use TLS: it has no cluster secret, or this is not a peer address"
+        }
         None if matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset) => {
-            "it ended the TLS handshake: it has no secret, or is just ending"
+            "the peer closed the connection during the TLS handshake: it has no cluster secret, or is \
+             shutting down"
         }
         Some(_) | None => return error,
     };
@@ -90,7 +95,7 @@ impl Transport for TlsTransport {
         Box::pin(async move {
             match self.call(addr).await {
                 Err(refused) if self.0.is_open() && refused.kind() == io::ErrorKind::PermissionDenied => {
-                    debug!("{addr} is called without TLS: {refused}");
+                    debug!("connecting to {addr} without TLS, because the handshake failed: {refused}");
                     TcpTransport.connect(addr, purpose).await
                 }
                 called => called,
@@ -119,7 +124,7 @@ impl Listener for TlsGate {
 
     fn accept(&mut self) -> BoxFuture<'_, io::Result<(Box<dyn Stream>, SocketAddr)>> {
         Box::pin(async move {
-            let caller = self.next().await.ok_or_else(|| io::Error::other("the port is closed"))?;
+            let caller = self.next().await.ok_or_else(|| io::Error::other("the listener is closed"))?;
             Ok((caller.stream, caller.from))
         })
     }
@@ -153,12 +158,12 @@ mod tests {
         TlsTransport(Identity::new("n", Vec::new(), &secrets, None, open).unwrap())
     }
 
-    /// Whether a word gets from one to the other, and what the caller is told if not.
+    /// Sends one byte from `caller` to `server`, and returns the client's error if that fails.
     async fn says(caller: &dyn Transport, server: &dyn Transport) -> Result<(), String> {
         let mut gate = server.listen("127.0.0.1:0").await.unwrap();
         let addr = gate.addr().unwrap().to_string();
         let heard = tokio::spawn(async move {
-            // A caller may try without TLS when it was not understood.
+            // The client may reconnect without TLS after a failed handshake, so keep accepting.
             while gate.accept().await.unwrap().0.read_u8().await.ok() != Some(7) {}
         });
         let said = async {
@@ -167,7 +172,7 @@ mod tests {
             stream.flush().await
         };
         said.await.map_err(|error| error.to_string())?;
-        timeout(PATIENCE, heard).await.map_err(|_| "it was not heard".to_owned())?.unwrap();
+        timeout(PATIENCE, heard).await.map_err(|_| "the server did not receive the byte".to_owned())?.unwrap();
         Ok(())
     }
 
@@ -186,12 +191,12 @@ mod tests {
     #[tokio::test]
     async fn a_stranger_is_refused_and_told_why() {
         let secret = says(&shield(OLD, false), &shield(NEW, false)).await.unwrap_err();
-        assert!(secret.contains("another secret"), "{secret}");
+        assert!(secret.contains("different cluster secret"), "{secret}");
         let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = silent.local_addr().unwrap().to_string();
         let answer = tokio::spawn(async move { silent.accept().await.unwrap().0.write_all(b"HTTP/1.1 400").await });
         let plain = shield(OLD, false).connect(&addr, LinkPurpose::Store).await.err().unwrap().to_string();
-        assert!(plain.contains("does not speak TLS"), "{plain}");
+        assert!(plain.contains("does not use TLS"), "{plain}");
         answer.await.unwrap().unwrap();
     }
 
@@ -226,7 +231,7 @@ mod tests {
         };
         let stranger = TlsTransport(Arc::new(stranger));
         let refused = says(&stranger, &shield(OLD, false)).await.unwrap_err();
-        assert!(refused.contains("another secret"), "{refused}");
+        assert!(refused.contains("different cluster secret"), "{refused}");
     }
 
     #[tokio::test]
@@ -241,6 +246,6 @@ mod tests {
         let mut alert = Vec::new();
         let ended = stranger.read_to_end(&mut alert).await;
         assert!(ended.is_err() || alert.first() == Some(&21), "{alert:?}");
-        assert!(timeout(PATIENCE / 100, Listener::accept(&mut *gate)).await.is_err(), "nobody came in");
+        assert!(timeout(PATIENCE / 100, Listener::accept(&mut *gate)).await.is_err(), "no connection was accepted");
     }
 }

@@ -19,7 +19,7 @@ use crate::identity::{
 
 const SECRET: &str = "0123456789abcdef0123456789abcdef";
 
-/// A company's authority, and what it signed.
+/// A company's certificate authority, and a directory for the certificates that it signs.
 struct Company {
     dir: tempfile::TempDir,
     issuer: Issuer<'static, KeyPair>,
@@ -38,7 +38,7 @@ impl Company {
         self.dir.path().join(name)
     }
 
-    /// A certificate with those names, and whether nodes are to trust the authority.
+    /// Issues a certificate for `names`. If `nodes` is true, nodes also use this authority to verify each other.
     fn signed(&self, names: &[&str], nodes: bool) -> Files {
         let key = KeyPair::generate().unwrap();
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
@@ -59,7 +59,7 @@ fn identity(files: Option<Files>) -> Arc<Identity> {
     Identity::new("n", Vec::new(), &secret, files, false).unwrap()
 }
 
-/// What the caller is told, if it is refused.
+/// Connects one node to another, and returns the client's error if the handshake fails.
 async fn meet(caller: Option<Files>, server: Option<Files>) -> Option<String> {
     let mut gate = TlsTransport(identity(server)).listen("127.0.0.1:0").await.unwrap();
     let addr = gate.addr().unwrap().to_string();
@@ -75,11 +75,11 @@ async fn nodes_of_a_company_know_each_other_and_not_what_else_it_signed() {
     let node = |name| Some(company.signed(&[name, PEER], true));
     assert_eq!(meet(node("a"), node("b")).await, None);
     for (caller, server) in [(None, node("b")), (node("a"), None)] {
-        let refused = meet(caller, server).await.expect("it is refused");
+        let refused = meet(caller, server).await.expect("the handshake fails");
         assert!(refused.contains("certificate"), "{refused}");
     }
 
-    // With the certificate of a web server.
+    // A client that presents a web server's certificate from the same authority is rejected.
     let gate = TlsTransport(identity(node("b"))).listen("127.0.0.1:0").await.unwrap();
     let web = company.signed(&["www.example.com"], true);
     let mut stranger = ClientConfig::clone(&identity(node("a")).now().ends.client);
@@ -137,7 +137,7 @@ fn a_file_that_cannot_be_used_is_named() {
     let mixed = told(Files { key: other.key, ..one.clone() });
     assert!(mixed.contains("is not the key of"), "{mixed}");
     let unnamed = told(company.signed(&["www.example.com"], true));
-    assert!(unnamed.contains("would not take it for peer.tenure"), "{unnamed}");
+    assert!(unnamed.contains("would not accept this certificate for peer.tenure"), "{unnamed}");
     let missing = told(Files { cert: Path::new("/nowhere.pem").to_owned(), ..one });
     assert!(missing.contains("tls-cert /nowhere.pem"), "{missing}");
 }
