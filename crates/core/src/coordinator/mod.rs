@@ -1,19 +1,19 @@
-//! The coordinator machine: it holds the office, sees the cluster state, plans, and writes. One per
-//! server; the store lets one of them win.
+//! The coordinator state machine. It acquires leadership, watches the cluster state, plans placement and writes
+//! assignments. Every server runs one, and the store ensures that only one is the leader.
 //!
 //! ```text
-//!              office vacant            our record seen           list complete
+//!              no leader               our record seen           list complete
 //!   Standby ----------------> Candidate --------------> CatchingUp ------------> Active
 //!      ^  ^                       |                         |   ^---------------- |
-//!      |  '-- another one won ----'                         |    list begins anew |
+//!      |  '-- another one won ----'                         |    list restarts    |
 //!      |                                                    v                     v
 //!      '------------- our record is gone ---------------- Deposed <---------------'
-//!                                                               a commit said so
+//!                                                    a commit failed the leadership guard
 //! ```
 //!
-//! It remembers nothing that matters: the next coordinator reads the same cluster state and writes the same
-//! plan. Every write is guarded by the office and by the facts it stands on, so a deposed
-//! coordinator is harmless at any point, and no new one has to wait.
+//! The coordinator keeps no essential state: its successor reads the same cluster state and computes the same plan.
+//! Every write is conditional on leadership and on the records that it was derived from. A deposed coordinator
+//! therefore cannot do harm, and a new one can start without waiting.
 
 mod decide;
 mod workload;
@@ -38,81 +38,83 @@ use crate::{
     placement::Measured,
 };
 
-/// Who has retired and still has the office, by the cluster state, gives it up again this often.
+/// Interval at which a retired coordinator repeats its resignation while the cluster state still shows it as the
+/// leader.
 const RESIGN_EVERY: Duration = Duration::from_millis(500);
 
-/// Names a commit until it is answered. Rises, and is never used twice by one machine.
+/// Matches a commit with its result. The numbers increase, and one state machine never reuses them.
 pub type BatchNumber = u64;
 
-/// What the world tells the coordinator.
+/// An event that is fed to the coordinator.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Input {
-    /// Our own node's session while it is live; none while it is doubtful, lost or not there yet.
+    /// This node's session if it is live, or `None` if it is unconfirmed, lost or not open yet.
     Session(Option<SessionId>),
-    /// What a watch over all records says. Plans are made where a revision is complete:
-    /// at `Ready` and `At`, never between the changes of one commit.
+    /// An event from the watch on all records. The coordinator only plans at revision boundaries (`Ready` and `At`),
+    /// never between two changes of the same commit.
     Watched(WatchEvent<Fact>),
-    /// Answers a [`Effect::Commit`]. Each is answered exactly once.
+    /// The result of an [`Effect::Commit`]. Every commit gets exactly one result.
     Answer(BatchNumber, BatchResult),
-    /// A round is over. What it measured counts once, and only where all is at rest.
+    /// The load measured in the round that just ended. It is used for one plan only, and only if the cluster is in a
+    /// steady state.
     Measured(Measured),
-    /// Give the office up and never ask for it again: this process is about to leave.
+    /// Give up leadership and never campaign again, because this process is about to shut down.
     Resign,
-    /// Time has passed; due at [`Coordinator::wake_at`] at the latest.
+    /// Time has passed. Must be sent no later than [`Coordinator::wake_at`].
     Tick,
 }
 
-/// How a commit ended.
+/// The result of a commit.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum BatchResult {
-    /// It happened, at that revision.
+    /// The commit succeeded at this revision.
     Done(Revision),
-    /// The guard on the office failed: somebody else is the coordinator. Nothing was written.
+    /// The leadership guard failed, so this node is no longer the coordinator. Nothing was written.
     Deposed,
-    /// Another guard failed. Nothing was written. `by` names the flow whose ground it was, if known.
+    /// A precondition other than leadership failed. Nothing was written.
     Refused {
-        /// See above.
+        /// The flow whose precondition failed, if known.
         by: Option<FlowId>,
     },
-    /// It may have happened, or may still happen.
+    /// The outcome is unknown: the commit may have been applied, or may still be applied later.
     Unknown,
-    /// The store takes no writes now; nothing was written.
+    /// The store is not accepting writes. Nothing was written.
     Unavailable,
 }
 
-/// What the coordinator asks of the world.
+/// An action that the runtime must perform for the coordinator.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Effect {
-    /// Ask for the office: if there is none and that session is ours, put the record with our
-    /// lease. No answer is needed; the watch tells who won.
+    /// Campaign for leadership: if there is no leader and this session is still ours, write the coordinator record
+    /// under our lease. No result is needed, because the watch shows who won.
     Campaign(SessionId),
-    /// Take the office's record away, if it is still this one.
+    /// Delete the coordinator record, if it still belongs to this term of leadership.
     Resign(Office),
-    /// Write all of these or none, guarded by the office.
+    /// Apply all of these writes atomically, provided that we are still the leader.
     Commit {
-        /// To be named in the answer.
+        /// Identifies the commit in [`Input::CommitResult`].
         batch: BatchNumber,
-        /// The proof.
+        /// The proof of leadership that guards the commit.
         office: Office,
-        /// At most [`WRITES_PER_COMMIT`], of as many flows.
+        /// At most [`MAX_WRITES_PER_COMMIT`] writes, each for a different flow.
         writes: Vec<Write>,
     },
 }
 
-/// What a coordinator is.
+/// The role that a coordinator state machine currently has.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum OfficeRole {
-    /// Somebody else has the office, or we may not ask for it now.
+    /// Another server is the leader, or this server cannot campaign right now.
     Standby,
-    /// We have asked for it.
+    /// This server has campaigned for leadership and is waiting for the outcome.
     Candidate,
-    /// We have it, and the cluster state is being read anew.
+    /// This server is the leader, but is reloading the cluster state.
     CatchingUp,
-    /// We have it.
+    /// This server is the leader.
     Active,
-    /// A commit said that we have lost it; the cluster state does not show it yet.
+    /// A commit failed the leadership guard, but the cluster state does not show the loss of leadership yet.
     Deposed,
-    /// We have given it up for good.
+    /// This server has resigned permanently.
     Retired,
 }
 
@@ -126,15 +128,15 @@ enum Term {
     Deposed {
         office: Office,
     },
-    /// The session it had is kept in mind: what it has asked for may still be won, and its
-    /// resignation may have failed. `asked`: when it last gave the office up.
+    /// Resigned permanently. The session is kept because an earlier campaign may still succeed, or the resignation may
+    /// have failed. `requested_at` is the time of the last resignation.
     Retired {
         session: Option<SessionId>,
         asked: Option<Moment>,
     },
 }
 
-/// Who has the office, by the cluster state.
+/// The leader according to the cluster state.
 enum OfficeSeen {
     NoClusterState,
     Vacant,
@@ -142,7 +144,7 @@ enum OfficeSeen {
     Theirs,
 }
 
-/// See the module's head.
+/// The coordinator state machine. See the module documentation.
 #[derive(Debug)]
 pub struct Coordinator {
     me: NodeName,
@@ -154,12 +156,12 @@ pub struct Coordinator {
 }
 
 impl Coordinator {
-    /// A standby that does not know the cluster's state.
+    /// Creates a coordinator in standby, with no cluster state yet.
     pub fn new(me: NodeName, settings: Settings) -> Coordinator {
         Coordinator { me, settings, mirror: Mirror::new(), session: None, role: Term::Standby, batches: 0 }
     }
 
-    /// The only entry.
+    /// Processes one input and returns the effects to perform. This is the only way to change the machine's state.
     pub fn step(&mut self, now: Moment, input: Input) -> Vec<Effect> {
         let mut effects = Vec::new();
         let mut whole = true;
@@ -186,7 +188,7 @@ impl Coordinator {
         effects
     }
 
-    /// What it is now.
+    /// Returns the current role.
     pub fn post(&self) -> OfficeRole {
         match &self.role {
             Term::Standby => OfficeRole::Standby,
@@ -198,24 +200,24 @@ impl Coordinator {
         }
     }
 
-    /// The last complete cluster state.
+    /// Returns the last complete cluster state.
     pub fn cluster_state(&self) -> Option<&ClusterState> {
         self.mirror.cluster_state()
     }
 
-    /// Up to which revision the cluster state is complete.
+    /// Returns the revision up to which the cluster state is complete.
     pub fn at(&self) -> Option<Revision> {
         self.mirror.at()
     }
 
-    /// When to send [`Input::Tick`] if nothing else happens before.
+    /// Returns the time at which to send [`Input::Tick`], unless another input arrives first.
     pub fn wake_at(&self) -> Option<Moment> {
         match &self.role {
             Term::Candidate { asked } => Some(asked.after(self.settings.campaign_every)),
             Term::InOffice(workload) if self.may_work(workload) => {
                 Some(workload.wake_at(&self.settings, self.spacing()))
             }
-            // What ends this is heard: a renewed session, a list.
+            // No timer is needed: work resumes on an input, either a renewed session or a completed list.
             Term::InOffice(_) => None,
             Term::Retired { asked, .. } if matches!(self.seen(), OfficeSeen::Ours(_)) => {
                 asked.map(|asked| asked.after(RESIGN_EVERY))
@@ -257,7 +259,7 @@ impl Coordinator {
     fn seen(&self) -> OfficeSeen {
         let Some(cluster_state) = self.mirror.cluster_state() else { return OfficeSeen::NoClusterState };
         let Some(record) = &cluster_state.office else { return OfficeSeen::Vacant };
-        // While our session is doubtful we keep the office that we have, and win no other.
+        // While our session is unconfirmed, we keep any leadership that we already have but do not accept a new one.
         let session = match (&self.role, self.session) {
             (_, Some(session)) => session,
             (Term::InOffice(workload), None) => workload.office().session(),
@@ -270,7 +272,7 @@ impl Coordinator {
         Office::won(record, &self.me, session).map_or(OfficeSeen::Theirs, OfficeSeen::Ours)
     }
 
-    /// Draws the consequences of what the cluster state says about the office.
+    /// Updates the role to match the leader shown in the cluster state, campaigning or resigning as needed.
     fn take_post(&mut self, now: Moment, effects: &mut Vec<Effect>) {
         let seen = self.seen();
         let campaign_every = self.settings.campaign_every;
@@ -321,12 +323,12 @@ impl Coordinator {
         }
     }
 
-    /// True while our session is confirmed and the cluster state is whole.
+    /// Returns true if our session is confirmed and the cluster state is complete.
     fn may_work(&self, workload: &Workload) -> bool {
         self.session == Some(workload.office().session()) && self.mirror.is_current()
     }
 
-    /// The least time between two plans, by the size of the cluster state.
+    /// Returns the minimum time between two plans, which grows with the number of flows.
     fn spacing(&self) -> Duration {
         let flows = self.mirror.cluster_state().map_or(0, |cluster_state| cluster_state.flows.len());
         let thousands = u32::try_from(flows / 1000).unwrap_or(u32::MAX);
@@ -334,8 +336,7 @@ impl Coordinator {
     }
 }
 
-/// One line a human can read; the log and the transcripts print this. The writes of a commit have
-/// lines of their own.
+/// Formats the effect as one line for the log and the test transcripts. The writes of a commit are printed separately.
 impl fmt::Display for Effect {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -1,4 +1,4 @@
-//! The proof of being the coordinator.
+//! Proof of coordinator leadership.
 
 use std::fmt;
 
@@ -7,8 +7,8 @@ use crate::{
     id::{NodeName, Revision, SessionId},
 };
 
-/// Proof that we were elected, and when. Only the store's own record of our election makes one;
-/// every coordinator commit carries it and is guarded by it, so that a deposed one writes nothing.
+/// Proof that this node was elected coordinator, and at which revision. It can only be built from the store's record of
+/// the election. Every coordinator commit is guarded by it, so a deposed coordinator cannot write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Office {
     created: Revision,
@@ -16,18 +16,18 @@ pub struct Office {
 }
 
 impl Office {
-    /// The office, if that record says that this life of this node holds it.
+    /// Returns the proof of leadership if `record` names this node and this session.
     pub(crate) fn won(record: &Stored<CoordinatorRecord>, me: &NodeName, session: SessionId) -> Option<Office> {
         let ours = record.value.node == *me && record.value.session == session;
         ours.then_some(Office { created: record.created, session })
     }
 
-    /// The revision that created the office record: what every commit is guarded by.
+    /// Returns the revision at which the coordinator record was created. Every commit is guarded by this revision.
     pub fn created(&self) -> Revision {
         self.created
     }
 
-    /// The session that was elected.
+    /// Returns the session that was elected.
     pub fn session(&self) -> SessionId {
         self.session
     }

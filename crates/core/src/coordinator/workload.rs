@@ -1,5 +1,5 @@
-//! What a coordinator keeps in mind while it has the office: what it has written and not yet seen,
-//! whom it waits for, and what is still to be sent. All of it may be lost at any time.
+//! The in-memory state of the active coordinator: writes that it has sent but not yet seen, holders that it is waiting
+//! for, and writes that are still queued. All of it can safely be lost at any time.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -21,65 +21,67 @@ use crate::{
     record::{self, Assignment},
 };
 
-/// How often holders that keep us waiting are looked after.
+/// Interval at which the coordinator checks whether a holder that it is waiting for has timed out.
 const PATIENCE_TICK: Duration = Duration::from_millis(250);
-/// A flow about which so many writes were refused is written about alone, so that one conflict
-/// does not starve the others of its commit.
+/// After this many rejected writes, a flow's writes are committed on their own, so that one conflict does not keep
+/// failing the other writes in the same commit.
 const REFUSALS_MAX: u32 = 2;
 
-/// See the module's head.
+/// The in-memory state of the active coordinator. See the module documentation.
 #[derive(Debug)]
 pub(super) struct Workload {
     office: Office,
-    /// Something has changed since the last plan.
+    /// Whether anything has changed since the last plan.
     dirty: bool,
     planned: Option<Moment>,
     swept: Moment,
     queue: VecDeque<Write>,
-    /// The flows of each commit that is under way.
+    /// The flows affected by each commit in flight.
     flying: BTreeMap<BatchNumber, Vec<FlowId>>,
     pending: BTreeMap<FlowId, Pending>,
     patience: Patience,
     fleet: Fleet,
     refused: BTreeMap<FlowId, Refusals>,
-    /// What the next plan looks at, and no later one.
+    /// Load measurements for the next plan, which consumes them.
     measured: Option<Measured>,
-    /// Nothing is sent before that: the store is unavailable.
+    /// The time at which the store was last found unavailable. No commit is sent for `retry_delay` after it.
     pause: Moment,
 }
 
-/// A write that the cluster state does not show yet.
+/// A write that has been sent but is not yet known to be complete.
 #[derive(Debug)]
 pub(super) struct Pending {
     pub(super) action: Action,
     change: RecordChange,
-    /// The cluster state shows it already, though the commit may not be answered yet.
+    /// Whether the cluster state already shows the write. The commit's result may still be outstanding.
     shown: bool,
-    /// Something else that bears on the flow was heard meanwhile; it is looked at when this settles.
+    /// Whether another change that affects the flow arrived meanwhile. If so, the flow is planned again once this write
+    /// completes.
     touched: bool,
     until: Until,
 }
 
 #[derive(Debug)]
 enum Until {
-    /// The commit is answered.
+    /// Waiting for the result of the commit.
     Answered,
-    /// The cluster state has reached that revision.
+    /// Waiting for the cluster state to reach this revision.
     Seen(Revision),
-    /// The cluster state shows anything new of the flow, or it has been that long: nobody knows whether
-    /// it was written, and deciding anew is safe because the preconditions are guarded.
+    /// The commit's outcome is unknown, so we wait for any change to the flow's records, or for a timeout. Planning
+    /// again after that is safe because every write has preconditions.
     Told { since: Moment },
 }
 
-/// Whether the nodes stay as they are.
+/// Tracks whether cluster membership is stable.
 #[derive(Clone, Copy, Debug)]
 enum Fleet {
-    /// One has come, gone or changed since the last look. `first`: the first look of this unrest.
+    /// A node has joined, left or changed since the last check. `first` is the time of the first check that saw a
+    /// change in this unstable period.
     Changed { first: Option<Moment> },
-    /// The first and the last look that found a change.
+    /// Membership changed recently. The fields are the times of the first and the latest check that saw a change.
     Restless { first: Moment, last: Moment },
-    /// They have stayed as they are for long enough to even out, or have come and gone for too long to
-    /// wait for the end of that.
+    /// Rebalancing is allowed, because membership has been stable for long enough or rebalancing has been deferred for
+    /// the maximum time.
     Calm,
 }
 
@@ -110,24 +112,25 @@ impl Fleet {
     }
 }
 
-/// How often writes about a flow were refused lately.
+/// The recent rejections of writes for one flow.
 #[derive(Debug)]
 struct Refusals {
     count: u32,
     last: Moment,
-    /// It is left alone until its records move, or for a moment.
+    /// Whether the flow is skipped until its records change or the backoff expires.
     shunned: bool,
 }
 
 impl Refusals {
-    /// Each further refusal doubles the wait: most likely the watch is behind, and it will tell.
+    /// Returns the end of the backoff, which doubles with each rejection. The likely cause is a lagging watch, and the
+    /// backoff ends early once the watch delivers the change.
     fn until(&self, settings: &Settings) -> Moment {
         let doubled = settings.retry_after.saturating_mul(1 << (self.count - 1).min(16));
         self.last.after(doubled.min(settings.sweep_every))
     }
 }
 
-/// Whether the commit says that we are not the coordinator any more.
+/// Whether we are still the coordinator, according to the result of a commit.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum AfterCommit {
     InOffice,
@@ -156,13 +159,13 @@ impl Workload {
         self.office
     }
 
-    // --- what is heard -------------------------------------------------------------------------
+    // --- inputs --------------------------------------------------------------------------------
 
     pub(super) fn measured(&mut self, measured: Measured) {
         (self.measured, self.dirty) = (Some(measured), true);
     }
 
-    /// Our own writes coming back as expected are no reason to think again.
+    /// Records a change from the watch. Seeing one of our own writes arrive as expected does not trigger a new plan.
     pub(super) fn noticed(&mut self, fact: &Fact) {
         let expected = match fact {
             Fact::Assignment(id, now) => self.expects(id, |change| match (change, now) {
@@ -210,7 +213,7 @@ impl Workload {
         settled.iter().for_each(|id| self.settle(id));
     }
 
-    /// A list was read: whatever was known is replaced.
+    /// Handles a completed reload of the cluster state, after which any record may have changed.
     pub(super) fn read_anew(&mut self, at: Revision) {
         self.dirty = true;
         self.fleet = self.fleet.changed();
@@ -220,7 +223,7 @@ impl Workload {
 
     fn settle(&mut self, id: &FlowId) {
         let touched = self.pending.remove(id).is_some_and(|pending| pending.touched);
-        // When all is in place, the next steps (more moves, evening out) are looked for.
+        // Once no writes are pending, plan again to find the next steps, such as more moves or rebalancing.
         self.dirty |= touched || self.pending.is_empty();
     }
 
@@ -278,16 +281,17 @@ impl Workload {
         self.dirty = true;
     }
 
-    // --- what is done --------------------------------------------------------------------------
+    // --- planning and sending ------------------------------------------------------------------
 
-    /// Nothing is decided while our session is doubtful or the cluster state is being read.
+    /// Discards the queued writes. Called while our session is unconfirmed or the cluster state is being reloaded, when
+    /// no decisions may be made.
     pub(super) fn put_down(&mut self) {
         self.queue.clear();
         self.dirty = true;
     }
 
-    /// Decides anew if something has changed and the last plan is long enough ago. What was
-    /// decided before and not sent is forgotten: it is part of the new decision, or was wrong.
+    /// Plans again if something has changed and at least `min_interval` has passed since the last plan. Queued writes
+    /// that were not sent are discarded: either the new plan includes them, or they are obsolete.
     pub(super) fn look(&mut self, now: Moment, cluster_state: &ClusterState, settings: &Settings, spacing: Duration) {
         self.give_up_waiting(now, settings);
         self.look_at_the_fleet(now, settings);
@@ -318,7 +322,7 @@ impl Workload {
 
     fn look_at_the_fleet(&mut self, now: Moment, settings: &Settings) {
         let looked_at = self.fleet.looked_at(now, settings);
-        // What waited for that is planned now.
+        // Plan the rebalancing that was deferred until membership became stable.
         self.dirty |= matches!(looked_at, Fleet::Calm) && !matches!(self.fleet, Fleet::Calm);
         self.fleet = looked_at;
     }
@@ -336,7 +340,7 @@ impl Workload {
         }
     }
 
-    /// The writes of the next commit, if one may be sent now.
+    /// Returns the writes for the next commit, if one may be sent now.
     pub(super) fn next_commit(&mut self, settings: &Settings, now: Moment) -> Option<Vec<Write>> {
         let paused = self.pause != Moment(0) && now < self.pause.after(settings.retry_after);
         if paused || self.flying.len() >= settings.commits_in_flight {
@@ -366,15 +370,15 @@ impl Workload {
         self.flying.insert(batch, writes.iter().map(|write| write.flow.clone()).collect());
     }
 
-    /// When there is something to do if nothing is heard before. Never before it can be done: who is
-    /// woken in vain is woken again at once.
+    /// Returns the time at which there is work to do, unless an input arrives first. It is never earlier than the work
+    /// can be done, because an early wake-up would turn into a busy loop.
     pub(super) fn wake_at(&self, settings: &Settings, spacing: Duration) -> Moment {
         let plan = self.plans_at(settings).max(self.planned.map_or(Moment(0), |planned| planned.after(spacing)));
         let waits_for_the_store = !self.queue.is_empty() && self.flying.len() < settings.commits_in_flight;
         if waits_for_the_store { plan.min(self.pause.after(settings.retry_after)) } else { plan }
     }
 
-    /// When there is a reason to plan.
+    /// Returns the earliest time at which a new plan is needed.
     fn plans_at(&self, settings: &Settings) -> Moment {
         if self.dirty {
             return Moment(0);
@@ -400,13 +404,13 @@ impl Workload {
 }
 
 impl Pending {
-    /// It changes what a node has, and nobody knows yet whether it was, or will be, written.
+    /// Returns true if this write changes which flows a node has, and it is still unknown whether it will be applied.
     pub(super) fn is_a_move_in_doubt(&self) -> bool {
         let moves = matches!(self.action, Action::Give | Action::Leave | Action::Stop | Action::Close);
         moves && !self.shown && !matches!(self.until, Until::Seen(_))
     }
 
-    /// The assignment as it will be, if the flow runs under it.
+    /// Returns the assignment that this write stores, if its purpose is to run the flow.
     pub(super) fn assignment(&self) -> Option<&Assignment> {
         match &self.change {
             RecordChange::Assign { assignment, .. } if assignment.purpose == record::Purpose::Run => Some(assignment),
@@ -415,8 +419,8 @@ impl Pending {
     }
 }
 
-/// Since when we have been waiting for holders to hand over, to stop or to raise a fence. It starts
-/// when we first see the assignment, so a new coordinator is patient anew.
+/// Tracks how long we have been waiting for each holder to hand over, stop or raise a fence. A timer starts when this
+/// coordinator first sees the assignment, so all timers restart when the coordinator changes.
 #[derive(Debug, Default)]
 pub(super) struct Patience {
     since: BTreeMap<FlowId, (Revision, Moment)>,
@@ -436,7 +440,7 @@ impl Patience {
         (self.since, self.looked) = (since, now);
     }
 
-    /// True if that holder has had its time.
+    /// Returns true if the flow's holder has exceeded its timeout.
     pub(super) fn is_over(
         &self,
         now: Moment,
@@ -458,12 +462,12 @@ impl Patience {
     }
 }
 
-/// True if a holder has been asked for something that only it can do.
+/// Returns true if the coordinator is waiting for the holder to hand over, stop or raise a fence.
 fn is_wait(lifecycle: &Lifecycle) -> bool {
     matches!(lifecycle, Lifecycle::Moving { .. } | Lifecycle::Halting { .. } | Lifecycle::Closing { .. })
 }
 
-/// How long a holder in that situation is waited for.
+/// Returns the timeout for a holder in this lifecycle state, or `None` if the coordinator is not waiting for it.
 fn span(lifecycle: &Lifecycle, settings: &Settings) -> Option<Duration> {
     match lifecycle {
         Lifecycle::Moving { .. } => Some(settings.drain_patience),

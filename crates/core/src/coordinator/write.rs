@@ -1,4 +1,4 @@
-//! What the coordinator writes, as data: one [`Write`] per flow, with the facts it stands on.
+//! The coordinator's writes as plain data: one [`Write`] per flow, with its preconditions.
 
 use std::{fmt, sync::Arc};
 
@@ -7,85 +7,86 @@ use crate::{
     record::{Assignment, Flow, Phase, StopRecord},
 };
 
-/// The most operations that one write turns into: the assignment, its order in the holder's inbox,
-/// and the order taken from the former holder's.
+/// Maximum number of store operations for one write: put the assignment, put the order in the holder's inbox, and
+/// delete the order from the former holder's inbox.
 pub const OPS_PER_WRITE: usize = 3;
-/// The most preconditions of one write.
+/// Maximum number of preconditions of one write.
 pub const GROUNDS_PER_WRITE: usize = 4;
 
-/// One change about one flow. It is good only for the facts that it was decided on, so they travel
-/// with it; a plan is therefore sound in any prefix.
+/// One change to the records of one flow. A write is only valid for the state that it was derived from, so it carries
+/// that state as preconditions. It is therefore safe to apply any prefix of a plan.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Write {
-    /// Which flow.
+    /// The affected flow.
     pub flow: FlowId,
-    /// What it is for.
+    /// The purpose of the write.
     pub action: Action,
-    /// What must still be true when it is written.
+    /// The conditions that must still hold when the write is committed.
     pub preconditions: Vec<Precondition>,
-    /// What is written.
+    /// The records to write.
     pub change: RecordChange,
 }
 
-/// What a write is for.
+/// The purpose of a write. The variants are ordered from most to least urgent.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Action {
-    /// The flow and its verdict go; the assignment stays as the epoch's high-water mark.
+    /// Deletes the flow and its stop record. The assignment is kept as the high-water mark of the epoch.
     Forget,
-    /// What nothing can change any more is written down.
+    /// Writes the stop record of a flow that can no longer be running anywhere.
     Judge,
-    /// The holder is told to stop.
+    /// Orders the holder to stop the flow.
     Stop,
-    /// Another node raises the fence.
+    /// Assigns a node to raise the fence without running the flow.
     Close,
-    /// A node gets the flow.
+    /// Assigns the flow to a node.
     Give,
-    /// The holder gets the flow's new content.
+    /// Sends the updated flow record to the holder.
     Update,
-    /// The holder is told to hand over.
+    /// Orders the holder to hand the flow over.
     Leave,
 }
 
-/// A fact that a write stands on; each is one guard of its commit.
+/// A condition that must hold for a write to be applied. Each becomes one guard of the commit.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Precondition {
-    /// The flow record was last written then.
+    /// The flow record was last modified at this revision.
     FlowAt(Revision),
-    /// The flow's assignment was last written then.
+    /// The flow's assignment was last modified at this revision.
     AssignmentAt(Revision),
     /// The flow has no assignment record.
     NoAssignment,
-    /// That life of the node is in the store.
+    /// This session of the node still exists in the store.
     Live(NodeName, SessionId),
-    /// That life of the node is not in the store any more.
+    /// This session of the node no longer exists in the store.
     Over(NodeName, SessionId),
 }
 
-/// What a write changes.
+/// The records that a write changes.
 #[derive(Clone, PartialEq, Debug)]
 pub enum RecordChange {
-    /// Puts the assignment, and the order that carries it into the inbox of its node.
+    /// Writes the assignment, and puts the matching order into the assigned node's inbox.
     Assign {
         /// The assignment.
         assignment: Assignment,
-        /// The flow record that goes with it into the inbox.
+        /// The flow record to include in the order.
         flow: Arc<Flow>,
-        /// The node whose inbox may still hold an order for this flow, if it is another one.
+        /// The previous holder, if it is a different node. Its inbox may still contain an order for this flow.
         former: Option<NodeName>,
     },
-    /// Puts the verdict.
+    /// Writes the stop record.
     Judge {
-        /// The verdict.
+        /// The stop record to write.
         verdict: StopRecord,
-        /// If the assignment was out: what becomes of it. The order goes from its node's inbox.
+        /// The released assignment to write, if the flow was still assigned. The order is then also deleted from that
+        /// node's inbox.
         released: Option<Assignment>,
     },
-    /// Removes the flow record and its verdict.
+    /// Deletes the flow record and its stop record.
     Forget,
 }
 
 impl Write {
-    /// The assignment as it is after the write, if the write touches it.
+    /// Returns the new assignment, if the write changes it.
     pub fn assignment(&self) -> Option<&Assignment> {
         match &self.change {
             RecordChange::Assign { assignment, .. } => Some(assignment),
@@ -95,7 +96,7 @@ impl Write {
     }
 }
 
-/// One line a human can read; the log and the transcripts print this.
+/// Formats the write as one line for the log and the test transcripts.
 impl fmt::Display for Write {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", self.action, self.flow)?;

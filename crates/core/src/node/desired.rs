@@ -1,4 +1,4 @@
-//! What a flow should be doing follows from its order and the session alone.
+//! Derives what a node should be doing with a flow, using only the flow's order and the node's session.
 
 use std::sync::Arc;
 
@@ -9,11 +9,11 @@ use crate::{
     record::{InboxOrder, Outcome, Phase, Purpose},
 };
 
-/// What a flow should be doing here, and under which revision of its order.
+/// The stage that a flow should be in on this node, with the order that requires it and that order's revision.
 pub(super) enum DesiredStage {
-    /// Nothing: it is not ours, or not any more.
+    /// The flow is not, or no longer, assigned to this node.
     Nothing {
-        /// Whether what was read may still be settled.
+        /// Whether records that were already read may still be committed.
         flush: bool,
     },
     Run(Arc<InboxOrder>, Revision),
@@ -23,7 +23,7 @@ pub(super) enum DesiredStage {
 }
 
 impl NodeMachine {
-    /// The order by which this node has a flow to run, or to hand over.
+    /// Returns the flow's order, if this node is supposed to run the flow or hand it over.
     pub fn held(&self, flow: &FlowId) -> Option<Arc<InboxOrder>> {
         match self.want(flow) {
             DesiredStage::Run(order, _) | DesiredStage::HandOver(order, _) => Some(order),
@@ -54,20 +54,20 @@ impl NodeMachine {
     }
 }
 
-/// True if a pipeline for one order would do the same as for the other, so that nothing is gained
-/// by a restart. What only the planner and the watchers read does not count.
+/// Returns true if both orders would run the same pipeline, so that no restart is needed. Fields that only placement
+/// and monitoring use are ignored.
 pub(super) fn same_content(a: &InboxOrder, b: &InboxOrder) -> bool {
     (a.flow.restarts, a.flow.origin) == (b.flow.restarts, b.flow.origin)
         && is_strict(a) == is_strict(b)
         && a.flow.document.same_pipeline(&b.flow.document)
 }
 
-/// True if a flow that could not go on under one order may under the other.
+/// Returns true if a flow that could not continue under the order `then` is worth retrying under the order `now`.
 pub(super) fn asks_anew(then: &InboxOrder, now: &InboxOrder) -> bool {
     !same_content(then, now) || !then.assignment.token.same_owner(now.assignment.token)
 }
 
-/// True if the flow stops when its node's session is doubtful.
+/// Returns true if the flow must stop while its node's session is unconfirmed.
 pub(super) fn is_strict(order: &InboxOrder) -> bool {
     stops_on_lease_loss(&order.flow.document)
 }

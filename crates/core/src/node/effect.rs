@@ -1,4 +1,4 @@
-//! What a node asks of the world.
+//! The effects that the node state machine returns.
 
 use std::{fmt, sync::Arc};
 
@@ -9,78 +9,82 @@ use crate::{
     token::Token,
 };
 
-/// What the node asks of the world. Nobody else performs I/O.
+/// An action that the runtime must perform for the node. The state machine itself performs no I/O.
 #[derive(Clone, Debug)]
 pub enum Effect {
-    /// Open a session (taking over this node's own former one, if that is provably dead).
+    /// Open a session, taking over this node's previous session if its process is provably dead.
     OpenSession,
-    /// Renew it, noting the time of the send.
+    /// Renew the session, and record the time at which the request was sent.
     Renew(SessionId),
-    /// Watch the inbox anew, at another server.
+    /// Restart the watch on the inbox, using a different server.
     ReopenInbox,
-    /// The session's validity has moved.
+    /// The session is now valid until this time.
     Validity(Moment),
-    /// Run the flow under this token; answered by [`Input::Exited`](super::Input::Exited).
-    /// The fences of the flow's earlier forms that are not quiet are to be raised meanwhile.
+    /// Start the flow's pipeline under this fencing token. The result is an [`Input::Exited`](super::Input::Exited).
+    /// While the pipeline runs, also raise the fences in the flow's former sinks that are not yet known to be fenced
+    /// off.
     Start(FlowId, Token, Arc<InboxOrder>, FencedBefore),
-    /// End a pipeline: settle what was read (`flush`) or drop it; by `by` at the latest it is aborted.
+    /// Stop a pipeline, either committing or discarding the records that it has read.
     Halt {
-        /// Which flow.
+        /// The flow to stop.
         flow: FlowId,
-        /// Under which token it runs.
+        /// The fencing token under which the pipeline runs.
         token: Token,
-        /// Settle what was read first.
+        /// Whether to commit the records that were already read before stopping.
         flush: bool,
-        /// Abort it then.
+        /// The deadline at which the pipeline is aborted.
         by: Moment,
     },
-    /// End the process at once: this flow's pipeline blocks its thread, and no other node may read
-    /// the flow while it does.
+    /// Exit the process immediately. This flow's pipeline is blocking its thread and cannot be stopped, and the flow
+    /// must not have two readers.
     Abort(FlowId),
-    /// Raise the fence to this token and run nothing, in the sink of each form that is not quiet.
+    /// Raise the fence to this token without running the flow. This covers the current sink and every former sink that
+    /// is not yet known to be fenced off.
     CloseFence(FlowId, Token, Arc<InboxOrder>, FencedBefore),
-    /// Give the flow to the node its order names, in one commit that stands on the order's revision,
-    /// with what is over by now.
+    /// Assign the flow to the node named in its order, in one commit that is conditional on the order's revision. The
+    /// commit also records which earlier writers are fenced off.
     HandOver(FlowId, Arc<InboxOrder>, Revision, FencedBefore),
-    /// Let the flow go: nobody runs it until the coordinator gives it away.
+    /// Release the flow. No node runs it until the coordinator assigns it again.
     Release(FlowId, Arc<InboxOrder>, Revision, FencedBefore),
-    /// The same, for its next owner to claim above that token: the sink holds it, no owner of this store
-    /// could get there, and a person has decided that nobody runs the flow under it any more. Answered as
-    /// a release is.
+    /// Release the flow so that its next owner can claim a token above this one. The sink holds this token, which no
+    /// owner in this cluster could otherwise reach, and an operator has confirmed that nothing runs under it any more.
+    /// The result is reported as for a release.
     Outgrow(FlowId, Arc<InboxOrder>, Revision, FencedBefore, Token),
-    /// Write down what is over, which only this node knows. Whether it is written is not awaited.
+    /// Record in the assignment which earlier writers are fenced off, which only this node knows. The node does not
+    /// wait for the result.
     Note(FlowId, Arc<InboxOrder>, Revision, FencedBefore),
-    /// Write into the flow record that its feed is complete; an ordinary stop follows. Answered by `Committed`.
+    /// Mark the feed as complete in the flow record, which leads to an ordinary stop. The result is an
+    /// `Input::Committed`.
     Complete(FlowId, Arc<InboxOrder>, Revision),
-    /// Let the flow go and record that it has stopped.
+    /// Release the flow and write its stop record.
     Conclude {
-        /// Which flow.
+        /// The flow that has stopped.
         flow: FlowId,
-        /// What is now true.
+        /// Whether the flow is now suspended or terminated.
         outcome: Outcome,
-        /// Nothing at or below this token enters the sink any more.
+        /// No write under this token or a lower one can reach the sink any more.
         token: Token,
-        /// But the sink did not say so.
+        /// Whether the stop was forced without the sink's confirmation.
         forced: bool,
-        /// The order that asked for it.
+        /// The order that requested the stop.
         order: Arc<InboxOrder>,
-        /// Its revision.
+        /// The revision of that order.
         revision: Revision,
     },
-    /// Read the fences of these flows, one statement per sink.
+    /// Read the fences of these flows, with one query per sink.
     Look(Vec<(FlowId, Arc<InboxOrder>)>),
-    /// Say in the node's record that it is leaving.
+    /// Mark the node as leaving in its record.
     MarkLeaving(SessionId),
-    /// End the session now; the node has nothing left.
+    /// Close the session now, because the node has no flows left.
     CloseSession(Option<SessionId>),
-    /// What is to be reported of this flow has changed.
+    /// The flow's status has changed and should be reported.
     Report(FlowId),
 }
 
-/// A line names so many flows; ten thousand would not be read.
+/// Maximum number of flows that one log line lists by name.
 const NAMED_MAX: usize = 8;
 
-/// One line a human can read; the log and the transcripts print this.
+/// Formats the effect as one line for the log and the test transcripts.
 impl fmt::Display for Effect {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -1,5 +1,5 @@
-//! What may still be on its way into a sink: by owners before this node, or by this node's own
-//! pipelines. A stop need not ask a sink that the flow has left once nothing can be.
+//! Tracks which writes may still be in flight to a flow's sinks, from earlier owners or from this node's own pipelines.
+//! Once no write to a former sink can be in flight, a stop no longer has to raise the fence there.
 
 use std::sync::Arc;
 
@@ -9,82 +9,83 @@ use crate::{
     token::Token,
 };
 
-/// One owner's knowledge about one flow.
+/// The current owner's knowledge of the writes that may be in flight for one flow.
 #[derive(Clone, Debug, Default)]
 pub(super) struct InFlightWrites {
     fenced_before: FencedBefore,
-    /// What the latest pipeline ran by.
+    /// The order under which the latest pipeline ran.
     ran: Option<Arc<InboxOrder>>,
-    /// A pipeline by that content has claimed the fence: any holder that wrote there before is refused.
+    /// Whether a pipeline for that order has claimed the fence, so that the sink rejects every earlier holder.
     claimed: bool,
     last: Last,
 }
 
-/// The latest pipeline that got so far as to write.
+/// The state of the latest pipeline that got far enough to write.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 enum Last {
-    /// There was none, or it ended with nothing under way.
+    /// There was no such pipeline, or it exited with no write in flight.
     #[default]
     Over,
-    /// That attempt is up, or did not say how it ended.
+    /// The pipeline with this token is still running, or has not reported how it exited.
     Open(Token),
-    /// It ended, and a write may have been under way.
+    /// The pipeline exited, and a write may still have been in flight.
     Unsure,
 }
 
 impl InFlightWrites {
-    /// At the beginning of an owner's time.
+    /// Returns the initial state for a new owner of the flow.
     pub(super) fn of(assignment: &Assignment) -> InFlightWrites {
         InFlightWrites { fenced_before: assignment.fenced_before, ..InFlightWrites::default() }
     }
 
-    /// A pipeline begins by this order. Gives what is over already.
+    /// Records that a pipeline is starting under this order. Returns the earlier writers that are already fenced off.
     pub(super) fn starts(&mut self, order: &Arc<InboxOrder>) -> FencedBefore {
         self.turn_to(order);
         self.ran = Some(Arc::clone(order));
         self.fenced_before
     }
 
-    /// That attempt has claimed the fence and opened its source: from now on it may write.
+    /// Records that this attempt has claimed the fence and opened its source, so it may write from now on.
     pub(super) fn opened(&mut self, attempt: Token) {
         (self.claimed, self.last) = (true, Last::Open(attempt));
     }
 
-    /// That attempt has ended; `clean` if nothing was under way.
+    /// Records that this attempt has exited. `clean` means that no write was in flight.
     pub(super) fn ended(&mut self, attempt: Token, clean: bool) {
         if self.last == Last::Open(attempt) {
             self.last = if clean { Last::Over } else { Last::Unsure };
         }
     }
 
-    /// The sinks of all earlier forms refuse whatever is older than the attempt that runs by this
+    /// Records that all of the flow's former sinks now reject any token older than the attempt that runs under this
     /// order.
     pub(super) fn fenced_off(&mut self, order: &InboxOrder) {
         self.fenced_before =
             FencedBefore { before: order.assignment.generation, alone: self.fenced_before.alone || self.claimed };
     }
 
-    /// What this owner knows and the store does not, if that matters.
+    /// Returns this owner's knowledge of fenced-off writers if it is worth storing, that is, if it rules out a former
+    /// document that the stored assignment does not.
     pub(super) fn untold(&self, order: &InboxOrder) -> Option<FencedBefore> {
         let matters =
             order.flow.forms(order.assignment.fenced_before).count() > order.flow.forms(self.fenced_before).count();
         matters.then_some(self.fenced_before)
     }
 
-    /// What of the flow's past is over for the holder that acts by this order.
+    /// Returns the earlier writers that are fenced off when the holder starts to act on this order.
     pub(super) fn before(&mut self, order: &Arc<InboxOrder>) -> FencedBefore {
         self.turn_to(order);
         self.fenced_before
     }
 
-    /// What of the flow's past is over once this owner lets it go.
+    /// Returns the writers that are fenced off once this owner releases the flow.
     pub(super) fn after(&mut self, order: &Arc<InboxOrder>) -> FencedBefore {
         self.turn_to(order);
         self.past(order, order)
     }
 
-    /// What was begun by other content than the order's is past; is it over, too? What the flow was in
-    /// between, nobody ever ran by.
+    /// Switches to `order`. If the previous pipeline ran with different content, works out whether its writes can still
+    /// be in flight. Versions of the flow between the two orders were never run, so they can be ignored.
     fn turn_to(&mut self, order: &Arc<InboxOrder>) {
         let Some(ran) = self.ran.take() else { return };
         if !same_content(&ran, order) {
@@ -98,7 +99,7 @@ impl InFlightWrites {
         self.ran = Some(Arc::clone(order));
     }
 
-    /// Once `ran` is past and `next` is to come.
+    /// Returns the writers that are fenced off after the pipeline for `ran` has exited and before `next` starts.
     fn past(&self, ran: &InboxOrder, next: &InboxOrder) -> FencedBefore {
         if self.knows_all_others(ran) && self.last == Last::Over {
             FencedBefore { before: next.assignment.generation, alone: true }
@@ -107,7 +108,7 @@ impl InFlightWrites {
         }
     }
 
-    /// True if nothing can be on its way but this node's own by that order.
+    /// Returns true if the only writes that can be in flight are this node's own, under the order `ran`.
     fn knows_all_others(&self, ran: &InboxOrder) -> bool {
         (self.fenced_before.alone || self.claimed) && ran.flow.forms(self.fenced_before).count() == 1
     }

@@ -1,4 +1,4 @@
-//! What was ordered, as far as the watch has told.
+//! The node's copy of its inbox: the orders that the watch has delivered so far.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,14 +12,15 @@ use crate::{
     record::InboxOrder,
 };
 
-/// The orders of this node, whichever of its sessions they are for.
+/// The orders addressed to this node, for any of its sessions.
 #[derive(Debug, Default)]
 pub(super) struct Inbox {
     orders: BTreeMap<FlowId, (Arc<InboxOrder>, Revision)>,
-    /// A list that is being told.
+    /// The orders received so far from a listing that is in progress.
     coming: Option<BTreeMap<FlowId, (Arc<InboxOrder>, Revision)>>,
-    /// All is told up to here. What is not newer is old news: to take a list for true that is older
-    /// than what was acted on would end flows and then start them under tokens they had before.
+    /// The revision up to which all changes have been received. Stale events and listings are ignored: accepting a
+    /// listing older than the orders already acted on would stop flows and then restart them under tokens that were
+    /// already used.
     horizon: Revision,
 }
 
@@ -28,7 +29,7 @@ impl Inbox {
         self.orders.get(flow).map(|(order, at)| (order, *at))
     }
 
-    /// How often people have restarted the flow, as far as is known here.
+    /// Returns the number of times that the user has restarted the flow, according to its order.
     pub(super) fn restarts(&self, flow: &FlowId) -> u64 {
         self.orders.get(flow).map_or(0, |(order, _)| order.flow.restarts)
     }
@@ -47,7 +48,7 @@ impl Inbox {
         }
     }
 
-    /// True if the list counts.
+    /// Completes a listing. Returns true if it replaced the orders, and false if it was stale.
     fn listed(&mut self, at: Revision) -> bool {
         let coming = self.coming.take().filter(|_| at >= self.horizon);
         self.horizon = self.horizon.max(at);
@@ -56,7 +57,7 @@ impl Inbox {
         counts
     }
 
-    /// True if that was new.
+    /// Stores an order. Returns false if the event was stale.
     fn put(&mut self, flow: FlowId, order: Arc<InboxOrder>, at: Revision) -> bool {
         let new = at > self.horizon;
         if new {
@@ -65,7 +66,7 @@ impl Inbox {
         new
     }
 
-    /// True if that was new.
+    /// Removes an order. Returns false if the event was stale or there was no such order.
     fn gone(&mut self, flow: &FlowId, at: Revision) -> bool {
         at > self.horizon && self.orders.remove(flow).is_some()
     }

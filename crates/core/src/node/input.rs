@@ -1,4 +1,4 @@
-//! What the world tells a node.
+//! The events that are fed to the node state machine.
 
 use std::sync::Arc;
 
@@ -10,78 +10,79 @@ use crate::{
     token::Token,
 };
 
-/// What the world tells a node.
+/// An event that is fed to the node state machine.
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// The store opened a session; the request was sent at `sent`.
+    /// The store has opened a session.
     SessionOpened {
-        /// Its id.
+        /// The new session's ID.
         session: SessionId,
-        /// When the request left.
+        /// The time at which the request was sent.
         sent: Moment,
     },
-    /// The store did not open one (yet).
+    /// The attempt to open a session failed, and will be retried.
     SessionFailed,
     /// A renewal was acknowledged.
     Renewed {
-        /// When it left.
+        /// The time at which the renewal was sent.
         sent: Moment,
-        /// A revision that was committed when the answer was made.
+        /// A revision that the store had already committed when it responded.
         committed: Revision,
     },
-    /// A renewal was not answered in time, or could not be sent.
+    /// A renewal timed out or could not be sent.
     RenewFailed,
-    /// The store said that the session is gone.
+    /// The store reported that the session no longer exists.
     SessionGone,
-    /// The inbox's list begins again.
+    /// A full listing of the inbox begins.
     InboxBegin,
-    /// The inbox holds this order, written at that revision.
+    /// One order from the listing, with the revision at which it was written.
     InboxHas(FlowId, Arc<InboxOrder>, Revision),
-    /// The list is complete.
+    /// The listing is complete as of this revision.
     InboxReady(Revision),
     /// An order was written.
     InboxPut(FlowId, Arc<InboxOrder>, Revision),
-    /// An order was taken away.
+    /// An order was deleted.
     InboxGone(FlowId, Revision),
-    /// The watch has seen everything up to there.
+    /// The watch has delivered all changes up to this revision.
     InboxAt(Revision),
     /// A pipeline has opened its source.
     Running(FlowId, Token),
-    /// A pipeline that is about to end has [got its feed further](crate::flow::supervisor::made_progress).
+    /// A pipeline that is about to exit has [made progress on its feed](crate::flow::supervisor::made_progress).
     Progressed(FlowId, Token),
-    /// A pipeline has ended. Each [`Effect::Start`](super::Effect::Start) is answered by exactly one.
+    /// A pipeline has exited. Each [`Effect::Start`](super::Effect::Start) leads to exactly one such event.
     Exited(FlowId, Token, Exit),
-    /// While that attempt runs: the fences of the sinks that the flow has left are raised to its token.
+    /// The fences in the flow's former sinks have been raised to the token of this running attempt.
     LeftFenced(FlowId, Token),
-    /// Answers [`Effect::CloseFence`](super::Effect::CloseFence).
+    /// The result of [`Effect::CloseFence`](super::Effect::CloseFence).
     FenceClosed(FlowId, Token, Closed),
-    /// Answers [`Effect::HandOver`](super::Effect::HandOver), [`Effect::Release`](super::Effect::Release),
-    /// [`Effect::Outgrow`](super::Effect::Outgrow) and [`Effect::Conclude`](super::Effect::Conclude).
+    /// The result of [`Effect::HandOver`](super::Effect::HandOver), [`Effect::Release`](super::Effect::Release),
+    /// [`Effect::ReleaseAbove`](super::Effect::ReleaseAbove) or [`Effect::Conclude`](super::Effect::Conclude).
     Committed(FlowId, Revision, CommitResult),
-    /// Answers [`Effect::Look`](super::Effect::Look), flow by flow.
+    /// The result of [`Effect::ReadFences`](super::Effect::ReadFences) for one flow.
     Looked(FlowId, FenceLook),
-    /// Hand everything over and end (SIGTERM). `alone` if no other node could take a flow.
+    /// Hand over all flows and shut down (SIGTERM).
     Leave {
-        /// See above.
+        /// Whether there is no other node that could take a flow.
         alone: bool,
     },
     /// Time has passed.
     Tick,
 }
 
-/// How raising a fence ended.
+/// The result of raising a fence.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Closed {
-    /// The sink holds the token now.
+    /// The sink now holds the token.
     Done,
-    /// The sink holds a greater one.
+    /// The sink already holds this greater token.
     Higher(Token),
-    /// It did not work; it may have happened.
+    /// The request failed, although the fence may still have been raised.
     Failed(Reason),
 }
 
 impl Closed {
-    /// The same, where all that matters is that our tokens are refused from now on.
+    /// Treats a greater token as success. Use this when all that matters is that the sink rejects our tokens from now
+    /// on.
     #[must_use]
     pub fn or_above(self) -> Closed {
         match self {
@@ -91,24 +92,26 @@ impl Closed {
     }
 }
 
-/// How a commit about one flow ended.
+/// The result of a commit for one flow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CommitResult {
-    /// It happened.
+    /// The commit succeeded.
     Done,
-    /// The next holder's session is gone; nothing was written.
+    /// The next holder's session has ended. Nothing was written.
     TargetGone,
     /// Another guard failed: the order has changed, or our session has ended. Nothing was written.
     Refused,
-    /// It did not happen, or nobody knows. Asking again is safe: the order's revision guards it.
+    /// The commit failed, or its outcome is unknown. A retry is safe because the commit is conditional on the order's
+    /// revision.
     NotNow,
 }
 
-/// What an orphan saw when it looked.
+/// The result of reading the fence of an orphan, which is a flow that keeps running while the node's session is
+/// unconfirmed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FenceLook {
-    /// The fence row holds this token (none: no row).
+    /// The token in the fence row, or `None` if there is no row.
     Fence(Option<Token>),
-    /// The sink did not answer.
+    /// The sink did not respond.
     Silence,
 }

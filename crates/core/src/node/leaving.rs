@@ -1,32 +1,32 @@
-//! Everything is handed over, let go, or ends with the session.
+//! Graceful shutdown. Each flow is handed over, released, or as a last resort stopped when the session ends.
 
 use super::{DRAIN_MAX, Effect, LET_GO_DOUBTFUL, LET_GO_MAX, NodeMachine, session::SessionState};
 use crate::{moment::Moment, session::Standing};
 
-/// How far a node is that was told to stop. Each stage has an end, so that the process has one.
+/// The progress of a node's shutdown. Every stage is limited in time, so the process always exits.
 ///
 /// ```text
-///   No --> HandingOver -- nobody took it in time --> LettingGo -- in vain --> Ending
-///    \                                                 ^   ^                    ^
-///     '---------------- alone -------------------------'   '- the store away ---'
+///   No --> HandingOver -- not taken over in time --> Releasing -- timeout --> Ending
+///    \                                                 ^   |                    ^
+///     '---------------- only node ---------------------'   '- store is down ----'
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Leaving {
     No,
-    /// The coordinator gives the flows to others, one planned move each.
+    /// The coordinator is moving the flows to other nodes, with one planned move each.
     HandingOver {
         by: Moment,
     },
-    /// Nobody takes what is left: it is let go, for a later node.
+    /// No other node has taken the remaining flows, so they are released for a node that joins later.
     LettingGo {
         by: Moment,
     },
-    /// The store cannot be told; what is left stops, and ends with the session.
+    /// The release could not be written to the store. The remaining flows are stopped, and the session is closed.
     Ending,
 }
 
 impl NodeMachine {
-    /// Told again, a node does not start over.
+    /// Begins the shutdown. A repeated request does not restart it.
     pub(super) fn leave(&mut self, now: Moment, alone: bool) {
         match self.leaving {
             Leaving::No => self.mark_leaving(),
@@ -46,7 +46,7 @@ impl NodeMachine {
         }
     }
 
-    /// True if a flow that is held here should be let go.
+    /// Returns true if the flows that this node holds should be released.
     pub(super) fn lets_go(&self) -> bool {
         matches!(self.leaving, Leaving::LettingGo { .. })
     }
@@ -57,7 +57,7 @@ impl NodeMachine {
                 self.enter(now, Leaving::LettingGo { by: now.after(LET_GO_MAX) });
             }
             Leaving::HandingOver { by } | Leaving::LettingGo { by } if by <= now => self.enter(now, Leaving::Ending),
-            // Nobody would take it, and the store does not hear that it is let go: to wait helps nobody.
+            // Give up early: no other node can take the flows, and the release cannot be written to the store.
             Leaving::LettingGo { by }
                 if self.standing == Standing::Doubtful && by <= now.after(LET_GO_MAX - LET_GO_DOUBTFUL) =>
             {
@@ -85,7 +85,7 @@ impl NodeMachine {
                     self.leaving == Leaving::Ending || !self.inbox.has_any_of(session.id())
                 }
                 SessionState::Closed { .. } => true,
-                // A session that is being opened would outlive the process.
+                // Wait for a session that is being opened, or it would outlive the process.
                 SessionState::Opening | SessionState::Left => false,
             }
     }

@@ -1,28 +1,28 @@
-//! The node machine: one node's session and the flows in its hand.
+//! The node state machine, which manages one node's session and the flows that the node holds.
 //!
-//! It takes the time and an [`Input`] and returns [`Effect`]s; its shell performs them and
-//! answers. What a flow should be doing is *derived* each time from the inbox and the session's
-//! standing (`desired`), so that a lost hint costs time and never correctness; what it is doing is
+//! It takes the current time and an [`Input`], and returns [`Effect`]s. The runtime performs the effects and feeds
+//! their results back. What a flow should be doing is always *derived* from the inbox and the session's standing (see
+//! `desired`), so a lost notification can cause a delay but never incorrect behaviour. What a flow is actually doing is
 //! its [`Stage`].
 //!
 //! ```text
-//!   inbox (orders) --.                      .--> Start, Halt            (pipelines)
-//!   session standing -+--> desired vs  stage -+--> CloseFence, Look       (sinks)
-//!   pipeline exits  --'                     '--> HandOver, Release, Conclude   (store)
+//!   inbox (orders) ---.                       .--> Start, Halt                   (pipelines)
+//!   session standing -+--> desired vs. stage -+--> CloseFence, ReadFences        (sinks)
+//!   pipeline exits ---'                       '--> HandOver, Release, Conclude   (store)
 //! ```
 //!
-//! The machine's stories, one file each:
+//! The submodules are:
 //!
-//! * `session`: a session is opened, renewed, doubted and lost;
-//! * `inbox`, `desired`: what was ordered, and what follows from it for one flow;
-//! * `reconcile`: one step nearer to what is wanted, and starts at a bearable pace;
-//! * `in_flight_writes`: what may still be on its way into a sink;
-//! * `results`: what came of a pipeline, a fence, a commit;
-//! * `orphans`: what goes on reading while the session is doubtful looks at its fence;
-//! * `leaving`: everything is handed over, let go, or ends with the session.
+//! - `session`: opens and renews the session, and reacts when it is unconfirmed or lost.
+//! - `inbox`, `desired`: the node's orders, and the desired stage that follows for each flow.
+//! - `reconcile`: moves a flow one step towards its desired stage, with a rate limit on starts.
+//! - `in_flight_writes`: tracks which writes may still be in flight to a sink.
+//! - `results`: handles the results of pipelines, fence updates and commits.
+//! - `orphans`: polls the fences of flows that keep running while the session is unconfirmed.
+//! - `leaving`: hands over, releases or stops all flows during shutdown.
 //!
-//! What it relies on: each [`Effect::OpenSession`], [`Effect::Renew`] and [`Effect::Start`] is
-//! answered exactly once, however late. Any other answer may also be missing or repeated.
+//! The runtime must deliver exactly one result for each [`Effect::OpenSession`], [`Effect::Renew`] and
+//! [`Effect::Start`], however late. The result of any other effect may be lost or duplicated.
 
 mod results;
 mod effect;
@@ -54,65 +54,69 @@ use crate::{
     session::{StallDetector, Standing, Timing},
 };
 
-/// How long a pipeline may take to settle what it has read before it is dropped.
+/// Maximum time for a stopping pipeline to commit the records that it has read, before it is aborted.
 pub const FLUSH_MAX: Duration = Duration::from_secs(5);
-/// How long after it was aborted a pipeline may still be there before it is given up for stuck: an
-/// abort waits for the pipeline to await something, and one that blocks its thread never does.
+/// Time after its abort at which a pipeline that has still not exited is abandoned as stuck. An abort only takes effect
+/// at an `await`, which a pipeline that blocks its thread never reaches.
 pub const STUCK_AFTER: Duration = Duration::from_secs(1);
-/// The same for a strict flow whose session is not live: somebody else may read it soon. It is a part
-/// of [`ABORT_MAX`](crate::session::ABORT_MAX); the rest is for the shell, which looks at the time now and then.
+/// The shorter [`STUCK_TIMEOUT`] for a strict flow whose session is not live, because another node may start reading
+/// soon. It is part of [`ABORT_TIMEOUT`](crate::session::ABORT_TIMEOUT); the remainder allows for the runtime checking
+/// the time only periodically.
 pub const STUCK_AFTER_STRICT: Duration = Duration::from_millis(250);
-/// So long after its abort a pipeline is suspected to be stuck.
+/// Time after its abort at which a pipeline that has not exited is first suspected of being stuck.
 pub const SUSPECT_AFTER: Duration = Duration::from_millis(150);
-/// How often an orphan looks at its fence.
+/// Interval at which the fences of running flows are read while the session is unconfirmed.
 pub const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// How long an orphan goes on reading while its sink does not answer.
+/// Maximum time that a flow keeps reading while the session is unconfirmed and its sink does not respond.
 pub const LOOK_PATIENCE: Duration = Duration::from_secs(3);
-/// A commit or a fence without an answer for this long is tried again as if it had failed.
+/// Maximum time to wait for the result of a commit or a fence update. After that, the request is treated as failed and
+/// retried.
 pub const ANSWER_MAX: Duration = Duration::from_secs(30);
-/// How long a failed renewal waits before the next try (plus jitter of the same length).
+/// Delay before a failed renewal is retried. A random jitter of up to the same length is added.
 pub const RENEW_RETRY: Duration = Duration::from_millis(150);
-/// How long a node that was told to stop waits for its flows to be taken over.
+/// Maximum time that a node which is shutting down waits for other nodes to take over its flows.
 pub const DRAIN_MAX: Duration = Duration::from_secs(30);
-/// How long it then takes to let go of what nobody took, before the rest ends with its session.
+/// Maximum time that a node which is shutting down spends releasing the flows that no other node took. After that, it
+/// stops them and closes its session.
 pub const LET_GO_MAX: Duration = Duration::from_secs(10);
-/// The same while the store does not answer: when all nodes of a cluster end together, the last ones
-/// have no quorum and get none.
+/// The shorter [`RELEASE_TIMEOUT`] that applies while the store is not responding. When all nodes of a cluster shut
+/// down together, the last ones have no quorum and will never regain it.
 pub const LET_GO_DOUBTFUL: Duration = Duration::from_secs(2);
 
-/// What a machine is made with.
+/// The configuration of a node state machine.
 #[derive(Clone, Debug)]
 pub struct Setup {
-    /// This node.
+    /// This node's name.
     pub name: NodeName,
-    /// The session protocol's numbers, checked.
+    /// The validated timing parameters of the session protocol.
     pub timing: Timing,
-    /// The start budget.
+    /// Maximum number of flows that the node starts per second.
     pub starts_per_second: u32,
-    /// For jitter.
+    /// The source of randomness for jitter.
     pub dice: Dice,
 }
 
-/// See the module's head.
+/// The node state machine. See the module documentation.
 #[derive(Debug)]
 pub struct NodeMachine {
     setup: Setup,
     session_state: SessionState,
-    /// As of the last judgement.
+    /// The session's standing when it was last evaluated.
     standing: Standing,
     hearing: StallDetector,
     leaving: Leaving,
     inbox: Inbox,
     flows: BTreeMap<FlowId, Local>,
     rate_limit: StartLimit,
-    /// When flows are due that wait, or are waited for. An entry that its flow has outlived is harmless.
+    /// Timers for backoffs and timeouts, by due time and flow. A timer that is no longer relevant to its flow is
+    /// harmless.
     agenda: BTreeSet<(Moment, FlowId)>,
     look_at: Moment,
     out: Vec<Effect>,
 }
 
 impl NodeMachine {
-    /// A node without a session; the first tick asks for one.
+    /// Creates a node without a session. The first tick requests one.
     pub fn new(setup: Setup) -> NodeMachine {
         let rate_limit = StartLimit::new(setup.starts_per_second);
         NodeMachine {
@@ -130,7 +134,7 @@ impl NodeMachine {
         }
     }
 
-    /// The only entry.
+    /// Processes one input and returns the effects to perform. This is the only way to change the machine's state.
     pub fn step(&mut self, now: Moment, input: Input) -> Vec<Effect> {
         if self.has_left() {
             return Vec::new();
@@ -161,7 +165,7 @@ impl NodeMachine {
         std::mem::take(&mut self.out)
     }
 
-    /// Whatever is due. At rest this costs the same for ten thousand flows as for none.
+    /// Does all work that is due. In a steady state, the cost does not depend on the number of flows.
     fn pass_time(&mut self, now: Moment) {
         if self.hearing.must_reopen(now) {
             self.out.push(Effect::ReopenInbox);
@@ -174,32 +178,32 @@ impl NodeMachine {
         self.get_on_with_leaving(now);
     }
 
-    /// The session, while there is one.
+    /// Returns the current session, if there is one.
     pub fn session(&self) -> Option<SessionId> {
         self.session_state.session()
     }
 
-    /// May the node act? As of the last step.
+    /// Returns the session's standing as of the last step, which determines whether the node may act.
     pub fn standing(&self) -> Standing {
         self.standing
     }
 
-    /// True while the inbox is known to be behind.
+    /// Returns true if the inbox watch is known to lag behind the store.
     pub fn is_stalled(&self) -> bool {
         self.hearing.is_stalled()
     }
 
-    /// True while flows wait for their turn to start.
+    /// Returns true if flows are queued behind the start rate limit.
     pub fn is_starting(&self) -> bool {
         self.rate_limit.is_waiting() && self.may_start()
     }
 
-    /// The flows in this node's hand.
+    /// Returns the flows that this node holds.
     pub fn flows(&self) -> &BTreeMap<FlowId, Local> {
         &self.flows
     }
 
-    /// True once the node has handed everything over and ended its session.
+    /// Returns true once the node has given up all of its flows and closed its session.
     pub fn has_left(&self) -> bool {
         matches!(self.session_state, SessionState::Left)
     }

@@ -1,5 +1,7 @@
-//! What goes on reading while the session is doubtful looks at its fence, so that a quiet feed does
-//! not keep two readers: without records it would never commit, and never hear that it is fenced.
+//! Polls the fences of orphans, which are flows that keep running while the node's session is unconfirmed.
+//!
+//! Without polling, a low-traffic feed could keep two readers: a pipeline that has no records never commits, so it
+//! would never learn that it has been fenced off.
 
 use std::sync::Arc;
 
@@ -43,11 +45,12 @@ impl NodeMachine {
         })
     }
 
-    /// A look that nobody answers is silence, too.
+    /// Stops the orphans whose sink has not responded to a fence poll within the timeout.
     fn end_the_unanswered(&mut self, now: Moment) {
         let silent = self.orphans().filter(|(_, _, local)| now.since(local.answered) >= LOOK_PATIENCE);
         let silent: Vec<FlowId> = silent.map(|(flow, ..)| flow.clone()).collect();
-        let why = "neither the store nor the sink answers; it cannot be known whether another node has taken over";
+        let why = "neither the store nor the sink is responding, so this node cannot determine whether another node \
+            has taken over the flow";
         for flow in silent {
             self.end_orphan(now, flow, Reason::new(Code::SinkUnreachable, why));
         }

@@ -1,46 +1,46 @@
-//! How fast a node starts flows: a token bucket, counted in thousandths so that no start is lost
-//! to rounding.
+//! Limits the rate at which a node starts flows. This is a token bucket, counted in thousandths so that no start is
+//! lost to rounding.
 
 use std::collections::{BTreeSet, VecDeque};
 
 use crate::{id::FlowId, moment::Moment};
 
-/// Flows waiting for their turn, first come first served.
+/// The rate limiter for flow starts, with a FIFO queue of the flows that are waiting for their turn.
 #[derive(Clone, Debug)]
 pub struct StartLimit {
     per_second: u32,
     milli_tokens: u64,
-    /// A second bucket, for the starts themselves. An updated flow is halted in its turn and starts when it has ended,
-    /// and behind a slow sink many end at once.
+    /// A second bucket that limits the actual starts. An updated flow uses its turn to stop, and starts again once its
+    /// pipeline has exited. Behind a slow sink, many such pipelines exit at the same time.
     milli_starts: u64,
     filled: Moment,
     queue: VecDeque<FlowId>,
-    /// Who is in the queue; nobody is twice.
+    /// The flows in the queue, used to avoid duplicates.
     waiting: BTreeSet<FlowId>,
 }
 
-/// A full bucket holds this many milliseconds' worth of starts.
+/// The capacity of a bucket, in milliseconds' worth of starts.
 const BURST_MS: u64 = 100;
-/// What one start takes.
+/// The cost of one start, in thousandths of a token.
 const ONE: u64 = 1000;
 
 impl StartLimit {
-    /// A pacer that lets `per_second` flows start each second (at least one).
+    /// Creates a limiter that allows `per_second` starts per second (at least one).
     pub fn new(per_second: u32) -> StartLimit {
         let per_second = per_second.max(1);
         let (queue, waiting) = (VecDeque::new(), BTreeSet::new());
         StartLimit { per_second, milli_tokens: u64::MAX, milli_starts: u64::MAX, filled: Moment(0), queue, waiting }
     }
 
-    /// Joins the queue, or keeps its place in it.
+    /// Adds the flow to the queue. A flow that is already queued keeps its place.
     pub fn ask(&mut self, flow: FlowId) {
         if self.waiting.insert(flow.clone()) {
             self.queue.push_back(flow);
         }
     }
 
-    /// The next flow, if it may start now. Its turn costs nothing until it is spent, so that who
-    /// no longer wants it holds up nobody.
+    /// Dequeues the next flow if the rate limit allows a start now. No token is used until `spend` is called, so a flow
+    /// that no longer needs to start does not delay the others.
     pub fn take(&mut self, now: Moment) -> Option<FlowId> {
         if !self.allows_start(now) || self.milli_tokens < ONE {
             return None;
@@ -50,28 +50,28 @@ impl StartLimit {
         Some(flow)
     }
 
-    /// True if a flow that has had its turn may start now.
+    /// Returns true if a flow that has already had its turn may start now.
     pub fn allows_start(&mut self, now: Moment) -> bool {
         self.fill(now);
         self.milli_starts >= ONE
     }
 
-    /// A flow has started.
+    /// Records that a flow has started.
     pub fn started(&mut self) {
         self.milli_starts = self.milli_starts.saturating_sub(ONE);
     }
 
-    /// The flow that was taken last has used its turn.
+    /// Records that the flow last returned by `take` has used its turn.
     pub fn spend(&mut self) {
         self.milli_tokens = self.milli_tokens.saturating_sub(ONE);
     }
 
-    /// True if somebody waits.
+    /// Returns true if any flow is queued.
     pub fn is_waiting(&self) -> bool {
         !self.queue.is_empty()
     }
 
-    /// Forgets everybody who waits.
+    /// Empties the queue.
     pub fn clear(&mut self) {
         self.queue.clear();
         self.waiting.clear();

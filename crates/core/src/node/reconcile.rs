@@ -1,4 +1,4 @@
-//! One step nearer to what is wanted.
+//! Moves each flow one step at a time towards its desired stage.
 
 use std::{mem::discriminant, sync::Arc, time::Duration};
 
@@ -16,7 +16,7 @@ use crate::{
 };
 
 impl NodeMachine {
-    /// Brings one flow a step nearer to what it should be doing. To look again changes nothing.
+    /// Moves one flow a step towards its desired stage. Calling this again without a new event has no effect.
     pub(super) fn look(&mut self, now: Moment, flow: &FlowId) {
         let want = self.want(flow);
         let (mut local, is_new) = match (self.flows.remove(flow), &want) {
@@ -34,7 +34,7 @@ impl NodeMachine {
         }
     }
 
-    /// False once nothing is left of a flow that is not wanted.
+    /// Takes the next step towards `want`. Returns false once a flow that should not be here can be forgotten.
     fn steer(&mut self, now: Moment, flow: &FlowId, local: &mut Local, want: DesiredStage) -> bool {
         self.hurry(now, flow, local);
         match want {
@@ -55,7 +55,8 @@ impl NodeMachine {
                 }
             }
             DesiredStage::Conclude(order, revision, outcome) => {
-                // Somebody does not want to wait any longer for an answer that is not insisted on.
+                // If the stop has since been forced, do not keep waiting for the sink's response to the earlier
+                // request.
                 let hurried = matches!(local.stage, Stage::Closing { at, .. } if at != revision && order.flow.force);
                 if hurried || self.is_at_rest(now, flow, local, revision) {
                     match local.closed.filter(|closed| closed.at == revision) {
@@ -72,13 +73,14 @@ impl NodeMachine {
         true
     }
 
-    /// Drops what is there, or settles it first. False once nothing is left.
+    /// Stops the flow's pipeline, first committing the records that it has read if `flush` is set. Returns false once
+    /// no pipeline is left.
     fn wind_down(&mut self, now: Moment, flow: &FlowId, local: &mut Local, flush: bool) -> bool {
         match &local.stage {
             Stage::Running { .. } => self.halt(now, flow, local, flush),
             Stage::Halting { flush: true, .. } if !flush => self.halt(now, flow, local, false),
             Stage::Halting { .. } => (),
-            // A fence or a commit under way is guarded by what it stands on; its answer is not needed.
+            // A fence update or commit in flight is protected by its preconditions, so its result is not needed.
             Stage::Idle
             | Stage::Queued
             | Stage::Backoff { .. }
@@ -89,11 +91,11 @@ impl NodeMachine {
         true
     }
 
-    /// The flow should run: start it, let it be, or restart it with its new content.
+    /// Handles a flow that should run: starts it, leaves it running, or restarts it with its new content.
     fn see_it_runs(&mut self, now: Moment, flow: &FlowId, local: &mut Local, order: Arc<InboxOrder>, at: Revision) {
         local.adopt(&order.assignment);
         if let Some(stored) = local.to_outgrow(&order) {
-            // No attempt of this owner gets above it.
+            // No attempt under the current epoch can exceed the sink's token, so the flow has to be released.
             if self.is_at_rest(now, flow, local, at) {
                 self.commits(now, flow, local, at);
                 let fenced_before = local.fenced_at_end(&order);
@@ -121,7 +123,7 @@ impl NodeMachine {
                 self.enqueue(flow, local);
             }
             Stage::Running { .. } => self.see_it_runs_rightly(now, flow, local, order),
-            // These are answered or due; then we look again.
+            // These stages end with a result or a timer, which triggers another reconciliation.
             Stage::Queued
             | Stage::Resting { .. }
             | Stage::Backoff { .. }
@@ -138,26 +140,28 @@ impl NodeMachine {
         } else if is_strict(runs) && self.standing != Standing::Live {
             local.reason = Some(Reason::new(
                 Code::LeaseDoubtful,
-                "the store has not confirmed this node's session lately, and the flow stops on lease loss",
+                "the store has not confirmed this node's session recently, and the flow must stop when the \
+                 lease may have been lost",
             ));
             self.halt(now, flow, local, true);
         } else if same_content(runs, &order) {
             *runs = order;
         } else {
-            // It runs on until it may start again: an update of ten thousand flows must not stop
-            // them all while they wait for the start budget, nor stop what could not start again.
+            // Keep the old pipeline running until the flow may start again. Otherwise an update of ten thousand flows
+            // would stop them all while they wait for the rate limit, or stop flows that cannot be restarted right now.
             self.rate_limit.ask(flow.clone());
         }
     }
 
-    /// True if a flow that is to be handed over goes on reading until the store answers again: the
-    /// hand-over could not be written now, and meanwhile the feed would have no reader at all.
+    /// Returns true if a flow that should be handed over keeps running until the store responds again. The handover
+    /// cannot be written now, so stopping would leave the feed without a reader.
     fn runs_on_for_now(&self, local: &Local, order: &InboxOrder) -> bool {
         let Stage::Running { token, order: runs, .. } = &local.stage else { return false };
         self.standing == Standing::Doubtful && !is_strict(runs) && token.same_owner(order.assignment.token)
     }
 
-    /// True if the flow does nothing and an order at `at` may be carried out; else moves it there.
+    /// Returns true if the flow is idle and the order at revision `at` can be carried out. If its pipeline is running,
+    /// begins to stop it.
     fn is_at_rest(&mut self, now: Moment, flow: &FlowId, local: &mut Local, at: Revision) -> bool {
         local.has_turn = false;
         match &local.stage {
@@ -191,7 +195,7 @@ impl NodeMachine {
         self.out.push(Effect::CloseFence(flow.clone(), token, order, fenced_before));
     }
 
-    /// Tells the pipeline to end, or to end sooner.
+    /// Orders the pipeline to stop, or brings forward the deadline of a stop in progress.
     pub(super) fn halt(&mut self, now: Moment, flow: &FlowId, local: &mut Local, flush: bool) {
         let (token, order, latest) = match &local.stage {
             Stage::Running { token, order, open_since } => {
@@ -220,24 +224,24 @@ impl NodeMachine {
         self.out.push(Effect::Halt { flow: flow.clone(), token, flush, by });
     }
 
-    /// What an abort may take is a part of the stop budget.
+    /// Returns the time allowed for an urgent stop: the stop budget, less the time that an abort may take.
     fn urgent_span(&self) -> Duration {
         self.setup.timing.stop_budget.saturating_sub(ABORT_MAX)
     }
 
-    /// True if somebody else may read the flow soon, and then nobody here may.
+    /// Returns true if the flow must stop quickly, because it is strict and another node may start reading it soon.
     fn is_urgent(&self, order: &InboxOrder) -> bool {
         self.standing != Standing::Live && is_strict(order)
     }
 
-    /// The pipeline was aborted and is still there. A sink that fences it off refuses whatever it may
-    /// still write, so the flow goes on without it. Nothing but the end of the process stops the
-    /// reading of a strict flow.
+    /// Handles a pipeline that was aborted but has not exited. A fenced flow continues without it, because the sink
+    /// rejects anything that it still writes. For a strict flow, only exiting the process can stop the reading.
     pub(super) fn is_stuck(&mut self, now: Moment, flow: &FlowId) {
         let Some(local) = self.flows.get_mut(flow) else { return };
         let Stage::Halting { token, order, by, .. } = &local.stage else { return };
         let (token, order, by) = (*token, Arc::clone(order), *by);
-        // A process that was frozen finds everything overdue; a pipeline that ends at once has time to say so.
+        // After the process was frozen, every deadline has passed. Allow a grace period so that a healthy pipeline can
+        // report its exit.
         let suspected = *local.suspected.get_or_insert(now);
         let grace = STUCK_AFTER_STRICT - SUSPECT_AFTER;
         let given_up = by.after(STUCK_AFTER).max(suspected.after(grace));
@@ -255,15 +259,16 @@ impl NodeMachine {
             local.in_flight.ended(token, false);
             local.last_error = Some(Reason::new(
                 Code::Stuck,
-                "the pipeline blocks its thread and did not end; it is left behind, and its sink refuses what it writes",
+                "the pipeline is blocking its thread and did not exit; it was abandoned, and the sink will \
+                 reject its writes",
             ));
             self.out.push(Effect::Report(flow.clone()));
             self.look(now, flow);
         }
     }
 
-    /// A strict flow that was given time to settle while the session was live has the stop budget
-    /// and no more once it is not.
+    /// Shortens the deadline of a strict flow that began flushing while the session was live. Once the session is not
+    /// live, the flow must stop within the stop budget.
     fn hurry(&mut self, now: Moment, flow: &FlowId, local: &mut Local) {
         let Stage::Halting { flush, by, order, .. } = &local.stage else { return };
         if !self.is_urgent(order) {
@@ -273,7 +278,8 @@ impl NodeMachine {
         if by > now.after(self.urgent_span()) {
             self.halt(now, flow, local, flush);
         } else {
-            // It was not urgent before.
+            // The deadline is early enough, but the stop has only now become urgent, so schedule another check for a
+            // stuck pipeline.
             self.agenda.insert((by.after(SUSPECT_AFTER), flow.clone()));
         }
     }
@@ -294,8 +300,8 @@ impl NodeMachine {
         }
     }
 
-    /// Starts a flow, or halts it to start it again with its new content. False if neither is
-    /// wanted any more.
+    /// Starts a flow, or stops it so that it restarts with its new content. Returns false if neither is needed any
+    /// more.
     fn uses_its_turn(&mut self, now: Moment, flow: &FlowId) -> bool {
         let DesiredStage::Run(order, _) = self.want(flow) else { return false };
         let Some(mut local) = self.flows.remove(flow) else { return false };

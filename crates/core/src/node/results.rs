@@ -1,4 +1,4 @@
-//! What came of a pipeline, a fence, a commit.
+//! Handles the results of pipelines, fence updates and commits.
 
 use std::sync::Arc;
 
@@ -36,7 +36,7 @@ impl NodeMachine {
             self.tell_what_is_over(&flow);
             self.out.push(Effect::Report(flow));
         } else if local.is_ending(token) {
-            // It opened its source before it heard that it is to end, and may have written.
+            // The pipeline opened its source before it received the order to stop, so it may have written.
             local.in_flight.opened(token);
         }
     }
@@ -48,7 +48,7 @@ impl NodeMachine {
         }
     }
 
-    /// The fences of all sinks that the flow has left are raised to that attempt.
+    /// Records that the fences in all of the flow's former sinks have been raised to this attempt's token.
     pub(super) fn left_fenced(&mut self, flow: FlowId, token: Token) {
         let Some(local) = self.flows.get_mut(&flow) else { return };
         if let Stage::Running { token: runs, order, .. } = &local.stage
@@ -59,8 +59,8 @@ impl NodeMachine {
         }
     }
 
-    /// What only this node knows would be lost with it. If it is not written now, it may be the next
-    /// time, or never: then a stop asks more sinks than it had to.
+    /// Stores which earlier writers are fenced off, because that knowledge would be lost with this node. The write is
+    /// best effort: if it never succeeds, a later stop only raises the fence in more sinks than necessary.
     fn tell_what_is_over(&mut self, flow: &FlowId) {
         let Some(Local { stage: Stage::Running { order, .. }, in_flight, .. }) = self.flows.get(flow) else { return };
         let (Some(fenced_before), Some((latest, at))) = (in_flight.untold(order), self.inbox.order(flow)) else {
@@ -74,7 +74,7 @@ impl NodeMachine {
     pub(super) fn exited(&mut self, now: Moment, flow: FlowId, token: Token, exit: Exit) {
         let (live, may_have_successor) = (self.standing == Standing::Live, self.may_have_a_successor(&flow, token));
         let Some(local) = self.flows.get_mut(&flow) else { return };
-        let Some(ended) = local.end(token) else { return }; // Old news of an earlier attempt.
+        let Some(ended) = local.end(token) else { return }; // A stale event from an earlier attempt.
         local.in_flight.ended(token, is_clean(now, &ended, &exit));
         if ended.open_since.is_some_and(|since| now.since(since) >= HEALTHY_AFTER) {
             local.failures = 0;
@@ -95,14 +95,14 @@ impl NodeMachine {
             }
             Next::Complete => local.finished = Some(ended.order),
             Next::AwaitSession(reason) => local.reason = Some(reason),
-            // What comes next is the inbox's to say.
+            // The flow's order determines what happens next.
             Next::Over(error) => local.last_error = error.or(local.last_error.take()),
         }
         self.out.push(Effect::Report(flow.clone()));
         self.look(now, &flow);
     }
 
-    /// True if another node may have this flow by now and we would not know.
+    /// Returns true if the flow may have been assigned to another node without this node knowing.
     fn may_have_a_successor(&self, flow: &FlowId, ours: Token) -> bool {
         self.standing != Standing::Live || self.hearing.is_stalled() || !self.is_to_run(flow, ours)
     }
@@ -111,7 +111,8 @@ impl NodeMachine {
         matches!(self.want(flow), DesiredStage::Run(order, _) if order.assignment.token.same_owner(ours))
     }
 
-    /// No successor was heard of in time: says so if we would have heard, or waits for longer.
+    /// Handles the end of the wait for a successor after the flow was fenced off. If we would have seen a reassignment
+    /// by now and still hold the flow, reports that the store has gone back. Otherwise keeps waiting.
     fn doubt_is_due(&mut self, now: Moment, flow: &FlowId) {
         let (has_heard, is_ours) = match self.flows.get(flow).and_then(|local| local.doubted) {
             Some((until, _, ours)) if until <= now => {
@@ -151,7 +152,8 @@ impl NodeMachine {
         }
     }
 
-    /// Timers are never cancelled; one that its flow has outlived finds it doing something else.
+    /// Fires the timers that are due. Timers are never cancelled; a stale one finds its flow in another stage and does
+    /// nothing.
     pub(super) fn call_the_due(&mut self, now: Moment) {
         while self.agenda.first().is_some_and(|(at, _)| *at <= now) {
             let Some((_, flow)) = self.agenda.pop_first() else { return };
@@ -197,20 +199,22 @@ impl NodeMachine {
             | Stage::Backoff { .. }
             | Stage::Closing { .. }
             | Stage::Committing { .. }
-            | Stage::Resting { .. } => return, // Old news.
+            | Stage::Resting { .. } => return, // A stale result.
         };
         match closed {
             Closed::Done => local.fenced(token, at, false),
-            // Another cluster has the sink: ours are refused there, which is what a stop is about.
+            // Another cluster owns the sink, so our writes are already rejected there, which is all that a stop
+            // requires.
             Closed::Higher(stored) if stored.lineage > token.lineage => local.fenced(token, at, false),
-            // A greater epoch of our own is a newer owner's, of whom we are about to hear; or the store
-            // has gone back, and the holder that had that epoch may write on until a still greater one is claimed.
+            // A greater epoch in our own lineage usually belongs to a newer owner that we are about to learn of. But
+            // the store may also have gone back, and then the holder of that epoch can keep writing until a still
+            // greater one is claimed. So this only counts as a stop if it is forced.
             Closed::Higher(_) if order.flow.force => local.fenced(token, at, true),
             Closed::Higher(stored) => {
                 local.reason = Some(fenced(stored, token));
                 local.stage = Stage::Resting { at, parked: None };
             }
-            // Somebody has decided not to wait for the sink.
+            // The stop is forced, so do not wait for the sink.
             Closed::Failed(_) if order.flow.force => local.fenced(token, at, true),
             Closed::Failed(reason) => {
                 local.reason = Some(reason);
@@ -224,10 +228,10 @@ impl NodeMachine {
     pub(super) fn committed(&mut self, now: Moment, flow: FlowId, revision: Revision, answer: CommitResult) {
         let Some(local) = self.flows.get_mut(&flow) else { return };
         if !matches!(local.stage, Stage::Committing { at } if at == revision) {
-            return; // Old news.
+            return; // A stale result.
         }
         match answer {
-            // The inbox will say what is true now; nothing is repeated under this revision.
+            // The inbox will deliver the new state. Nothing is retried for this revision of the order.
             CommitResult::Done | CommitResult::Refused => {
                 local.retries = 0;
                 local.stage = Stage::Resting { at: revision, parked: None };
@@ -245,13 +249,13 @@ impl NodeMachine {
         self.look(now, &flow);
     }
 
-    /// The next holder has gone: nobody is to have the flow until the coordinator gives it away.
+    /// Releases a flow whose next holder has disappeared. No node runs it until the coordinator assigns it again.
     fn keep_from_a_gone_target(&mut self, now: Moment, flow: FlowId, revision: Revision) {
         if let DesiredStage::HandOver(order, at) = self.want(&flow)
             && at == revision
         {
             let fenced_before = self.flows.get_mut(&flow).map(|local| local.fenced_at_end(&order)).unwrap_or_default();
-            self.out.push(Effect::Release(flow, order, revision, fenced_before)); // Its answer is awaited in the same stage.
+            self.out.push(Effect::Release(flow, order, revision, fenced_before)); // The stage stays `Committing`.
             return;
         }
         if let Some(local) = self.flows.get_mut(&flow) {
@@ -280,8 +284,8 @@ impl Local {
     }
 }
 
-/// True if nothing of the pipeline can have been on its way to the sink when it ended. One that ends
-/// for its source's sake has settled what it had sent; so has one that was told to, unless it was
+/// Returns true if the pipeline cannot have had a write in flight when it exited. A pipeline that exits because of its
+/// source has committed everything that it sent. So has a pipeline that was ordered to flush and stop, unless it was
 /// aborted.
 fn is_clean(now: Moment, ended: &Ended, exit: &Exit) -> bool {
     match exit {
@@ -295,5 +299,5 @@ fn is_clean(now: Moment, ended: &Ended, exit: &Exit) -> bool {
 }
 
 fn no_answer() -> Reason {
-    Reason::new(Code::SinkUnreachable, "nobody said what became of raising the fence; it is raised again")
+    Reason::new(Code::SinkUnreachable, "the request to raise the fence in the sink timed out; retrying")
 }

@@ -1,4 +1,4 @@
-//! A session is opened, renewed, doubted and lost.
+//! Opens and renews the node's session, and reacts when it becomes unconfirmed or is lost.
 
 use super::{Effect, Leaving, NodeMachine, RENEW_RETRY};
 use crate::{
@@ -7,10 +7,12 @@ use crate::{
     session::{Session, Standing},
 };
 
+/// The state of the node's session.
+///
 /// ```text
-///   Closed --> Opening --> Open --> Closed      (the store says gone; all ends before it reopens)
-///     ^   not now |          |
-///     '-----------'          '----> Left        (SIGTERM, once nothing is left)
+///   Closed --> Opening --> Open --> Closed      (the store reports it gone; all flows stop before it reopens)
+///     ^    failed |          |
+///     '-----------'          '----> Left        (SIGTERM, once no flows are left)
 /// ```
 #[derive(Clone, Debug)]
 pub(super) enum SessionState {
@@ -39,7 +41,7 @@ impl SessionState {
 impl NodeMachine {
     pub(super) fn opened(&mut self, session: SessionId, sent: Moment) {
         if !matches!(self.session_state, SessionState::Opening) {
-            return; // Nobody asked for it; it will run out.
+            return; // This session was not requested; its lease will expire.
         }
         let session = Session::open(session, &self.setup.timing, sent);
         self.out.push(Effect::Validity(session.valid_until()));
@@ -57,8 +59,8 @@ impl NodeMachine {
     }
 
     pub(super) fn renewed(&mut self, now: Moment, sent: Moment, committed: Revision) {
-        // A late word about a session that was lost finds no session here, or a later one, whose
-        // validity began later than this.
+        // A late response for a lost session is harmless. Either there is no session now, or there is a later one whose
+        // validity starts after this renewal was sent.
         let SessionState::Open { session, renewing, renew_at } = &mut self.session_state else { return };
         session.acked(sent);
         *renewing = false;
@@ -77,12 +79,12 @@ impl NodeMachine {
         let SessionState::Open { .. } = &self.session_state else { return };
         self.session_state = SessionState::Closed { retry_at: now };
         self.out.push(Effect::Validity(Moment(0)));
-        // A store that went back in time ends every session; what it says next is believed.
+        // A store that was rolled back ends every session, so accept lower revisions from now on.
         self.inbox.forget_horizon();
         self.hearing.forget();
     }
 
-    /// Notes what the node may do; when that has changed, every flow looks what follows for it.
+    /// Evaluates the session's standing, and reconciles every flow if it has changed.
     pub(super) fn judge(&mut self, now: Moment) {
         let standing = self.session_state.standing(now);
         if standing == self.standing {
@@ -99,7 +101,7 @@ impl NodeMachine {
 
     pub(super) fn keep_session(&mut self, now: Moment) {
         match &mut self.session_state {
-            // Nothing of the old incarnation is reused: the next session waits for its last flow to end.
+            // Nothing from the old session is reused, so the next one is only opened after the last flow has stopped.
             SessionState::Closed { retry_at }
                 if *retry_at <= now && self.flows.is_empty() && self.leaving == Leaving::No =>
             {
@@ -114,7 +116,8 @@ impl NodeMachine {
         }
     }
 
-    /// Nothing new is taken while the session is doubtful, or what is heard of it is old.
+    /// Returns true if flows may be started. They may not while the session is unconfirmed or the inbox watch is
+    /// stalled.
     pub(super) fn may_start(&self) -> bool {
         self.standing == Standing::Live && !self.hearing.is_stalled()
     }

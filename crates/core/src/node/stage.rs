@@ -1,4 +1,4 @@
-//! What one flow is doing on this node.
+//! The state of one flow on this node.
 
 use std::sync::Arc;
 
@@ -11,105 +11,107 @@ use crate::{
     token::Token,
 };
 
-/// What a flow is doing here.
+/// The stage that a flow is in on this node.
 ///
 /// ```text
 ///   Idle --> Queued --> Running --> Halting --> Idle
 ///    |         ^           | failed               \
-///    |         '- due - Backoff <- not now -.      > Closing --> Committing --> Resting
+///    |         '- due - Backoff <- failed --.      > Closing --> Committing --> Resting
 ///    '--------------------------------------'-----'                (until the order changes)
 /// ```
 #[derive(Clone, Debug, Default)]
 pub enum Stage {
-    /// Nothing; about to be looked at.
+    /// The flow is doing nothing, and is about to be reconciled.
     #[default]
     Idle,
-    /// Waits for its turn under the start budget.
+    /// The flow is waiting for its turn under the start rate limit.
     Queued,
-    /// A pipeline is up.
+    /// The flow's pipeline is running.
     Running {
-        /// Under this token.
+        /// The pipeline's fencing token.
         token: Token,
-        /// With this content.
+        /// The order that the pipeline is running.
         order: Arc<InboxOrder>,
-        /// Since when its source has been open.
+        /// The time at which the pipeline opened its source, if it has.
         open_since: Option<Moment>,
     },
-    /// The pipeline was told to end.
+    /// The pipeline has been ordered to stop.
     Halting {
-        /// Under this token.
+        /// The pipeline's fencing token.
         token: Token,
-        /// Whether it settles what it has read.
+        /// Whether the pipeline commits the records that it has read before it exits.
         flush: bool,
-        /// It is aborted then.
+        /// The deadline at which the pipeline is aborted.
         by: Moment,
-        /// With this content.
+        /// The order that the pipeline is running.
         order: Arc<InboxOrder>,
     },
-    /// Waits before it is tried again.
+    /// The flow is waiting to retry after a failure.
     Backoff {
-        /// Until then.
+        /// The time of the retry.
         until: Moment,
-        /// The order it was tried with.
+        /// The order under which the attempt failed.
         order: Arc<InboxOrder>,
-        /// The order's revision, if a commit or a fence is to be repeated rather than a start.
+        /// The order's revision, if the operation to retry is a commit or a fence update rather than a start.
         retry_of: Option<Revision>,
     },
     /// The fence is being raised.
     Closing {
-        /// To this token.
+        /// The token to which the fence is being raised.
         token: Token,
-        /// For this order.
+        /// The order that requested the stop.
         order: Arc<InboxOrder>,
-        /// At this revision.
+        /// The revision of that order.
         at: Revision,
     },
-    /// A commit about the order at that revision is under way.
+    /// A commit for the flow's order is in flight.
     Committing {
-        /// See above.
+        /// The revision of the order.
         at: Revision,
     },
-    /// Nothing more to do for the order at that revision.
+    /// There is nothing more to do until the flow's order changes.
     Resting {
-        /// See above.
+        /// The revision of the order that has been dealt with.
         at: Revision,
-        /// The sink refused the flow's token when it ran under this order; it runs again only for
-        /// other content or under another owner.
+        /// Set if the flow ran under this order and cannot continue, for example because the sink rejected its token.
+        /// It only runs again with different content or under a new owner.
         parked: Option<Arc<InboxOrder>>,
     },
 }
 
-/// One flow in a node's hand.
+/// The local state of one flow that this node holds.
 #[derive(Clone, Debug, Default)]
 pub struct Local {
-    /// What it is doing.
+    /// The flow's current stage.
     pub stage: Stage,
-    /// Failures in a row.
+    /// The number of consecutive failures.
     pub failures: u32,
-    /// Why it does not run, or did not last time.
+    /// The reason why the flow is not running, or why its last attempt failed.
     pub reason: Option<Reason>,
-    /// The latest failure under this owner, even if it runs again.
+    /// The latest failure under this owner. It is kept even after the flow is running again.
     pub last_error: Option<Reason>,
-    /// When an orphan's sink last answered (or the looking began).
+    /// The time at which the sink last responded to a fence poll, or at which polling began.
     pub answered: Moment,
-    /// It was halted in its turn under the start budget, and need not wait for another.
+    /// Whether the flow used its turn under the start rate limit to stop, and so may restart without queueing again.
     pub(super) has_turn: bool,
-    /// The fence was raised to this token for the order of that revision, and nothing started since.
+    /// The fence that was raised for a stop, provided that no pipeline has started since.
     pub(super) closed: Option<Fenced>,
     pub(super) in_flight: InFlightWrites,
-    /// Since when a pipeline that was aborted is known to be still there.
+    /// The time at which an aborted pipeline was first found to be still running.
     pub(super) suspected: Option<Moment>,
-    /// When a fence or a commit was last asked for.
+    /// The time of the last request for a fence update or a commit.
     pub(super) asked: Moment,
-    /// The sink holds this token above ours. It is most likely a newer holder's, of whom we have not
-    /// heard yet; if we are still the holder at that time, the store has gone back.
+    /// Set when the sink holds a greater token than ours, as (deadline, the sink's token, our token). The token most
+    /// likely belongs to a newer holder that we have not learned of yet. If we are still the holder at the deadline,
+    /// the store has gone back.
     pub(super) doubted: Option<(Moment, Token, Token)>,
-    /// It is parked because the sink holds this token above all that the store knows of. The flow had been
-    /// restarted so often then: a greater number is a person's answer to that.
+    /// Set when the flow is parked because the sink holds a token above any that the store knows of. Holds that token
+    /// and the flow's restart count at the time. A higher count means that an operator has since restarted the flow to
+    /// override the token.
     pub(super) outdone: Option<(Token, u64)>,
-    /// Its feed has come to its end under that order.
+    /// The order under which the flow's feed reached its end, if it has.
     pub(super) finished: Option<Arc<InboxOrder>>,
-    /// Tries in a row of a commit or a fence that did not work.
+    /// The number of consecutive failed attempts at a commit or a fence update.
     pub(super) retries: u32,
     next: Option<Token>,
 }
@@ -117,26 +119,26 @@ pub struct Local {
 /// A fence that was raised.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Fenced {
-    /// To this token.
+    /// The token to which the fence was raised.
     pub(super) token: Token,
-    /// For the order of that revision.
+    /// The revision of the order that requested it.
     pub(super) at: Revision,
-    /// The sink did not say so, and nobody insists.
+    /// Whether the stop was forced without the sink's confirmation.
     pub(super) forced: bool,
 }
 
-/// A pipeline that has ended.
+/// A pipeline that has exited.
 pub(super) struct Ended {
     pub(super) order: Arc<InboxOrder>,
     pub(super) open_since: Option<Moment>,
-    /// It was told to end.
+    /// Whether the pipeline had been ordered to stop.
     pub(super) told: bool,
-    /// It was told to settle what it had read, and has until then.
+    /// The deadline for committing the records that the pipeline had read, if it was ordered to flush.
     pub(super) settles_by: Option<Moment>,
 }
 
 impl Local {
-    /// Takes the next token of this owner: each start and each closing has one of its own.
+    /// Takes this owner's next fencing token. Every start and every fence update gets its own.
     pub(super) fn claim(&mut self, order: &InboxOrder) -> Token {
         self.adopt(&order.assignment);
         let token = self.next.unwrap_or(order.assignment.token);
@@ -147,12 +149,12 @@ impl Local {
         token
     }
 
-    /// The sink's token, if a person has said since that it is to be outgrown.
+    /// Returns the sink's greater token if an operator has since restarted the flow in order to override it.
     pub(super) fn to_outgrow(&self, order: &InboxOrder) -> Option<Token> {
         self.outdone.filter(|(_, restarts)| order.flow.restarts > *restarts).map(|(stored, _)| stored)
     }
 
-    /// A new owner (epoch) starts counting afresh, without the former one's failures.
+    /// Resets the per-owner state, such as attempt and failure counts, if the assignment has a new owner (epoch).
     pub(super) fn adopt(&mut self, assignment: &Assignment) {
         let owner = assignment.token;
         if self.next.is_none_or(|next| !next.same_owner(owner)) {
@@ -167,20 +169,20 @@ impl Local {
         }
     }
 
-    /// What is over once the flow is let go by this order.
+    /// Returns the writers that are fenced off once the flow is released under this order.
     pub(super) fn fenced_at_end(&mut self, order: &Arc<InboxOrder>) -> FencedBefore {
         self.adopt(&order.assignment);
         self.in_flight.after(order)
     }
 
-    /// True if that attempt, one of the present owner's, was told to end and has not.
+    /// Returns true if this attempt belongs to the current owner, has been ordered to stop, and has not exited yet.
     pub(super) fn is_ending(&self, attempt: Token) -> bool {
         let own = self.next.is_some_and(|next| next.same_owner(attempt));
         own && matches!(self.stage, Stage::Halting { token, .. } if token == attempt)
     }
 
-    /// Leaves the pipeline behind that ran under this token; none if another one did, or none: then
-    /// the word is old.
+    /// Records the exit of the pipeline with this token. Returns `None` if no such pipeline is running, in which case
+    /// the event is stale.
     pub(super) fn end(&mut self, token: Token) -> Option<Ended> {
         let ended = match &self.stage {
             Stage::Running { token: runs, order, open_since } if *runs == token => {
