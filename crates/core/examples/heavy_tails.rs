@@ -1,7 +1,9 @@
-//! A week of a made-up cluster whose feeds differ a thousandfold and change by the hour, under several ways to
-//! place them. `cargo run --release -p tenure-core --example heavy_tails -- [NODES FLOWS MEAN SEED ERROR NEIGHBOUR]`:
-//! how far off a flow's measured part of its node's time is (sigma of a log-normal factor), and how much of each third
-//! node others on its host take, every other hour.
+//! Compares placement strategies over one simulated week of a cluster whose feeds differ a thousandfold in cost and
+//! change by the hour.
+//!
+//! Run it with `cargo run --release -p tenure-core --example heavy_tails -- [NODES FLOWS MEAN SEED ERROR NEIGHBOUR]`.
+//! `ERROR` is the error in a flow's measured share of its node's CPU time (the sigma of a log-normal factor).
+//! `NEIGHBOUR` is the fraction of CPU that other processes on the host take from every third node, every other hour.
 
 use std::collections::HashMap;
 
@@ -19,13 +21,13 @@ use tenure_core::{
 
 const ROUND_MINUTES: usize = 5;
 const ROUNDS_PER_DAY: usize = 24 * 60 / ROUND_MINUTES;
-/// In rounds.
+/// Number of rounds in an hour.
 const HOUR: usize = 60 / ROUND_MINUTES;
 const RUNS: u64 = 12;
 const DAYS: usize = 7;
-/// Thousandths of a processor.
+/// CPU available to each node, in thousandths of a processor.
 const PROCESSORS: u64 = 8000;
-/// One pipeline is one task.
+/// Maximum CPU cost of one flow. A pipeline is a single task, so it cannot use more than one processor.
 const FLOW_MAX: f64 = 1000.0;
 
 #[derive(Clone, Copy)]
@@ -38,14 +40,14 @@ enum Way {
 
 const WAYS: [(Way, &str); 6] = [
     (Way::Fixed(PlacementMethod::Planner), "even weights alone"),
-    (Way::Trades, "trades"),
-    (Way::LessCapacity, "a busy node has a tenth less capacity for an hour"),
+    (Way::Trades, "swaps"),
+    (Way::LessCapacity, "a busy node loses a tenth of its capacity for an hour"),
     (Way::MeasuredWeights, "measured load as weight"),
     (Way::Fixed(PlacementMethod::Consistent), "consistent hashing"),
     (Way::Fixed(PlacementMethod::Bounded), "with bounded loads"),
 ];
 
-/// What the command line says.
+/// The simulation's parameters, from the command line.
 #[derive(Clone, Copy)]
 struct Model {
     nodes: usize,
@@ -77,7 +79,7 @@ fn main() {
     }
 }
 
-/// The four figures of the table.
+/// Simulates one week and returns the four figures of a table row.
 fn week(way: Way, model: Model) -> [f64; 4] {
     let mut dice = Dice::from_seed(model.seed).fork("errors");
     let errors = (0..model.flows).map(|_| (model.error * normal(&mut dice)).exp()).collect();
@@ -96,7 +98,8 @@ fn week(way: Way, model: Model) -> [f64; 4] {
         if (round / HOUR).is_multiple_of(2) {
             wanted.iter_mut().step_by(3).for_each(|wanted| *wanted += (model.neighbour * PROCESSORS as f64) as u64);
         }
-        busiest.push(*wanted.iter().max().expect("a node") as f64 * 100.0 / PROCESSORS as f64);
+        busiest
+            .push(*wanted.iter().max().expect("the cluster has at least one node") as f64 * 100.0 / PROCESSORS as f64);
         over += wanted.iter().filter(|wanted| **wanted * 10 > PROCESSORS * 9).count();
         cluster.moved = cluster.decide(way, round, &costs, &wanted);
         for Move { flow, from, to, .. } in cluster.moved.iter().cloned() {
@@ -112,11 +115,11 @@ fn week(way: Way, model: Model) -> [f64; 4] {
 
 struct Cluster {
     input: PlacementInput,
-    /// By flow: how far off its measured work is.
+    /// For each flow, the factor by which its measured load differs from its real load.
     errors: Vec<f64>,
-    /// In the last round.
+    /// The moves made in the previous round.
     moved: Vec<Move>,
-    /// By node: the round in which it has its capacity back.
+    /// For each node, the round in which its capacity limit is lifted.
     limited_until: Vec<usize>,
 }
 
@@ -207,8 +210,11 @@ fn carry_out(input: &mut PlacementInput, moves: &[Move]) {
     }
 }
 
-/// Log-normal with sigma 1.5: the 1st and the 99th of a hundred differ a thousandfold. A feed follows one of
-/// three markets: eight hours a day are ten times the others. And it wanders from hour to hour.
+/// Generates the CPU cost of each feed over time.
+///
+/// Base costs are log-normal with sigma 1.5, so the 1st and 99th percentiles differ a thousandfold. Each feed follows
+/// one of three markets, and is ten times busier during that market's eight hours a day. Its cost also drifts randomly
+/// from hour to hour.
 struct Feeds {
     dice: Dice,
     base: Vec<f64>,
@@ -222,7 +228,7 @@ impl Feeds {
         let mut dice = Dice::from_seed(seed).fork("feeds");
         let base: Vec<f64> = (0..flows).map(|_| (1.5 * normal(&mut dice)).exp()).collect();
         let market = (0..flows).map(|_| dice.below(3) as usize).collect();
-        // On average 0.4 of the full rate, over the day.
+        // Averaged over a day, a feed runs at 0.4 of its full rate.
         let scale = mean * nodes as f64 * PROCESSORS as f64 / (base.iter().sum::<f64>() * 0.4);
         Feeds { dice, base, market, mood: vec![0.0; flows], scale }
     }
@@ -244,7 +250,7 @@ impl Feeds {
     }
 }
 
-/// By the transform of Box and Muller.
+/// Draws from the standard normal distribution, using the Box-Muller transform.
 fn normal(dice: &mut Dice) -> f64 {
     let mut uniform = || (1 + dice.below(1 << 53)) as f64 / (1u64 << 53) as f64;
     (-2.0 * uniform().ln()).sqrt() * (std::f64::consts::TAU * uniform()).cos()

@@ -1,32 +1,38 @@
-//! Some flows have a thousand times as much to say as others, and it changes by the hour. A node that is
-//! busy although weights are even trades one of its loudest flows for a quiet one of a less busy node.
+//! Rebalancing by measured CPU load. Some flows carry a thousand times the traffic of others, and that changes by the
+//! hour. A node that is busy even though weights are balanced swaps one of its high-traffic flows for a low-traffic
+//! flow of a less busy node.
 //!
-//! A trade is made only if the plan after it is empty. So weights and capacities mean what they meant, nothing has to be
-//! remembered, and nobody takes it back.
+//! A swap is only made if the planner has no moves to make afterwards. Weights and capacities therefore keep their
+//! meaning, no state has to be stored, and the planner never undoes a swap.
 
 use std::cmp::Reverse;
 
 use super::{Location, Measured, Move, PlacementInput, Policy, Processors, plan};
 use crate::record::Why;
 
-/// From here on a node is too busy, in thousandths.
+/// CPU load at or above which a node tries to swap flows, in thousandths of its available CPU.
 const BUSY: u64 = 700;
-/// Who helps is less busy by at least that.
+/// Minimum difference in load between two nodes for a swap, in thousandths.
 const GAP: u64 = 200;
-/// A flow is one task, so a quarter of a processor is worth a trade on the largest node.
+/// Upper bound on the minimum gain that a swap must bring, in thousandths of a processor. A flow is a single task, so
+/// moving a quarter of a processor is worthwhile even on the largest node.
 const STEP: u64 = 250;
-/// For each busy node so many others are asked, and so many trades with each are tried on the planner.
+/// Maximum number of swap partners considered for each busy node. Up to `MAX_TRIES_PER_PARTNER` swaps with each of them
+/// are tested with the planner.
 const ASKED: usize = 8;
 const TRIES: usize = 16;
-/// The coordinator does nothing else meanwhile, so a round has the planner look at so many flows in all.
+/// Maximum number of flows, summed over all planner runs, that one round may process. The coordinator does nothing else
+/// in the meantime.
 const PLANNED_MAX: usize = 1_000_000;
 
-/// The trades of this round: at most one for each node, two moves each. Only for a cluster at rest.
+/// Returns the moves for this round's swaps: two moves per swap, and at most one swap per node. Only call this when the
+/// cluster is in a steady state.
 pub fn relieve(input: &PlacementInput, measured: &Measured, policy: &Policy) -> Vec<Move> {
     relieve_within(1 + PLANNED_MAX / input.flows.len().max(1), input, measured, policy)
 }
 
-/// The busy nodes share so many runs of the planner; what one does not use is left to the next.
+/// Finds swaps using at most `plans` runs of the planner. The busy nodes share this budget, and runs that one node does
+/// not use pass to the next.
 fn relieve_within(mut plans: usize, input: &PlacementInput, measured: &Measured, policy: &Policy) -> Vec<Move> {
     let Some(mut traders) = traders(input, measured).filter(|_| policy.rebalance) else { return Vec::new() };
     traders.sort_by_key(|trader| (trader.busy(), Reverse(trader.node)));
@@ -60,10 +66,13 @@ fn may_run(input: &PlacementInput, flow: usize, node: usize) -> bool {
     input.nodes[node].has(&input.requires[input.flows[flow].require as usize])
 }
 
-/// Lets two flows trade places, unless the planner would then have something to do.
+/// Swaps two flows in `input` and returns true, unless the planner would then make further moves.
 fn leaves_nothing_to_do(input: &mut PlacementInput, flows: [usize; 2], policy: &Policy) -> bool {
     let swap = |input: &mut PlacementInput| {
-        let [one, other] = input.flows.get_disjoint_mut(flows).expect("they are on two nodes");
+        let [one, other] = input
+            .flows
+            .get_disjoint_mut(flows)
+            .expect("the flows of a swap are on different nodes, so their indexes differ");
         std::mem::swap(&mut one.location, &mut other.location);
     };
     swap(input);
@@ -74,18 +83,18 @@ fn leaves_nothing_to_do(input: &mut PlacementInput, flows: [usize; 2], policy: &
     rests
 }
 
-/// A node that may take part.
+/// A node that can take part in a swap.
 struct Trader {
     node: usize,
     processors: Processors,
-    /// Those that may go, the loudest last.
+    /// The node's movable flows, in ascending order of traffic.
     flows: Vec<Share>,
 }
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Share {
     work: u64,
-    /// Its part of what its node wants of the processors.
+    /// The flow's share of its node's CPU demand, in thousandths of a processor.
     wants: u64,
     flow: usize,
 }
@@ -95,15 +104,16 @@ impl Trader {
         self.processors.busy()
     }
 
-    /// What it could give and take so that the two come nearer without overshooting, the loudest first.
+    /// Returns the pairs of flows (ours, theirs) whose swap would narrow the load gap to `helper` without reversing it,
+    /// starting with our highest-traffic flow.
     fn trades(&self, helper: &Trader, input: &PlacementInput) -> impl Iterator<Item = [usize; 2]> {
         let (mine, theirs) = (self.processors.allowed, helper.processors.allowed);
         let most = (self.busy() - helper.busy()) * mine * theirs / (1000 * (mine + theirs).max(1));
         let least = (most / 4).min(mine / 40).min(STEP);
         let offered = self.flows.iter().rev().filter(move |gives| may_run(input, gives.flow, helper.node));
         offered.filter_map(move |gives| {
-            // A small step is not worth two interruptions. And on a crowded host every flow seems to want much, so equal
-            // ones would be traded for ever.
+            // A small gain is not worth interrupting two flows. The traffic must differ too: on an overloaded host
+            // every flow appears to need a lot of CPU, so equal flows would be swapped forever.
             let is_worth_it =
                 |takes: &&Share| gives.wants > takes.wants + least && gives.work > takes.work + takes.work / 2;
             let given = &input.flows[gives.flow];
@@ -112,13 +122,13 @@ impl Trader {
                     && input.flows[takes.flow].weight == given.weight
                     && may_run(input, takes.flow, self.node)
             });
-            // Within one spread value no count changes.
+            // Prefer a flow with the same spread value, because that leaves the spread counts unchanged.
             Some([gives.flow, fitting.min_by_key(|takes| input.flows[takes.flow].spread != given.spread)?.flow])
         })
     }
 }
 
-/// The open nodes; none unless every node says how busy it is, and no flow is on its way.
+/// Returns the nodes that accept flows, or `None` if any node has not reported its load or any flow is moving.
 fn traders(input: &PlacementInput, measured: &Measured) -> Option<Vec<Trader>> {
     let mut held = vec![Vec::new(); input.nodes.len()];
     for (number, flow) in input.flows.iter().enumerate() {
@@ -132,7 +142,7 @@ fn traders(input: &PlacementInput, measured: &Measured) -> Option<Vec<Trader>> {
     for (node, (slot, held)) in input.nodes.iter().zip(held).enumerate() {
         let processors = *measured.nodes.get(&slot.name)?;
         let all: u64 = held.iter().filter_map(|(_, flow, _)| measured.flows.get(&flow.id)).sum();
-        // The other flow comes before this one has left.
+        // The incoming flow arrives before the outgoing one has left, so the node needs spare capacity for it.
         let room = slot.capacity.unwrap_or(u64::MAX).saturating_sub(held.iter().map(|(_, flow, _)| flow.weight).sum());
         let free = held.iter().filter(|(_, flow, asked)| !asked && flow.requested.is_none() && flow.weight <= room);
         let mut flows = Vec::from_iter(free.filter_map(|(number, flow, _)| {

@@ -1,5 +1,5 @@
-//! Room, as it is at this moment. The planner counts a flow where it goes; here it also counts where it
-//! still is, so that a full node is given nothing before somebody has left it.
+//! Checks a plan against the capacity that is free right now. The planner counts a moving flow only on its target node.
+//! Here it also counts on its current node, so a full node is assigned nothing until a flow has actually left it.
 
 use std::collections::{HashMap, HashSet};
 
@@ -11,25 +11,25 @@ use crate::{
     record::{Assignment, Phase, Purpose},
 };
 
-/// The moves of a plan, in its order.
+/// The moves of a plan, split by whether their target has capacity now. Both lists keep the plan's order.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Fitting<'m> {
-    /// There is room for all of these while everybody still is where they are.
+    /// The moves that all fit even while every flow is still on its current node.
     pub now: Vec<&'m Move>,
-    /// These wait for somebody to leave.
+    /// The moves that must wait for another flow to leave their target node.
     pub later: Vec<&'m Move>,
 }
 
 impl<'m> Fitting<'m> {
-    /// It does not wait for room.
+    /// Allows a move to proceed without waiting for capacity.
     pub(crate) fn go_now(&mut self, first: &'m Move) {
         self.later.retain(|m| m.flow != first.flow);
         self.now.push(first);
     }
 }
 
-/// Says which moves there is room for. `written` is what has been written about a flow and the cluster state does
-/// not show yet.
+/// Splits `moves` into those that fit now and those that must wait. `written` returns a flow's assignment if one has
+/// been sent to the store but is not in the cluster state yet.
 pub fn fitting<'p, 'm>(
     cluster_state: &'p ClusterState,
     written: impl Fn(&FlowId) -> Option<&'p Assignment>,
@@ -41,9 +41,9 @@ pub fn fitting<'p, 'm>(
 }
 
 struct Capacity<'p> {
-    /// The weight that each node with a limit still takes.
+    /// The remaining capacity of each node that has a limit.
     free: HashMap<&'p NodeName, u64>,
-    /// Who weighs there.
+    /// The (node, flow) pairs whose weight has already been counted.
     there: HashSet<(&'p NodeName, &'p FlowId)>,
 }
 
@@ -84,8 +84,8 @@ impl<'p> Capacity<'p> {
     }
 }
 
-/// The live nodes that an assignment takes room on: its holder, even if that was told to stop or to hand
-/// over, and where it goes.
+/// Returns the live nodes on which an assignment uses capacity: the holder, even if it is stopping or handing over, and
+/// the target of a handover.
 fn weighs_on<'p>(cluster_state: &ClusterState, assignment: &'p Assignment) -> impl Iterator<Item = &'p NodeName> {
     let reads = assignment.is_out() && assignment.purpose == Purpose::Run;
     let next = match &assignment.phase {

@@ -1,4 +1,4 @@
-//! Why a flow has no place, in words that name what is in the way.
+//! Explains why a flow cannot be placed on any node.
 
 use std::fmt;
 
@@ -12,53 +12,53 @@ use crate::{
     release::Release,
 };
 
-/// What is in a flow's way.
+/// The reason why a flow cannot be placed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum NoPlace {
-    /// No node runs flows.
+    /// No live node runs flows.
     NoNodes,
-    /// No node has these labels; each of them, or all of them together.
+    /// No node has all of the required labels.
     Labels {
-        /// The labels in question.
+        /// The labels that no node has, or all required labels if `together` is set.
         missing: Labels,
-        /// True if each is somewhere, but no node has all.
+        /// True if every label exists on some node, but no single node has them all.
         together: bool,
     },
-    /// The nodes that would do are too old to read the flow's record.
+    /// The nodes with the required labels run a release that is too old to read the flow's record.
     Older {
-        /// The first release that can.
+        /// The oldest release that can read the record.
         needs: Release,
     },
-    /// The nodes that would do take no flows.
+    /// The eligible nodes are not accepting flows.
     Closed {
-        /// Some of them, and why.
+        /// The first few eligible nodes, with their states.
         nodes: Vec<(NodeName, SlotState)>,
-        /// How many there are.
+        /// The total number of eligible nodes.
         count: usize,
     },
-    /// None of the nodes that would do has so much capacity left.
+    /// No eligible node has enough free capacity.
     Full {
         /// The flow's weight.
         weight: u64,
-        /// How many nodes would do.
+        /// The number of eligible nodes.
         count: usize,
-        /// The one with the most left.
+        /// The eligible node with the most free capacity.
         node: NodeName,
-        /// How much that is.
+        /// The free capacity of `node`.
         left: u64,
     },
 }
 
-/// How many nodes an explanation names.
+/// Maximum number of nodes that an explanation lists by name.
 const NAMED_MAX: usize = 3;
 
 impl NoPlace {
-    /// As the reason of a flow that should run and does not.
+    /// Converts this into the reason shown for a flow that should be running but is not.
     pub fn reason(&self) -> Reason {
         Reason { code: Code::NoNode, detail: self.to_string() }
     }
 
-    /// What was in the way of a flow that the layout offered no room.
+    /// Works out why the layout found no node for this flow.
     pub(crate) fn find(view: &PlacementInput, layout: &Layout<'_>, flow: u32) -> NoPlace {
         let require = &view.requires[layout.flow(flow).require as usize];
         if view.nodes.is_empty() {
@@ -112,18 +112,19 @@ impl fmt::Display for NoPlace {
             NoPlace::Older { needs } => {
                 write!(
                     f,
-                    "its document needs release {needs} or later, and the live nodes that would do run older ones"
+                    "the flow's document needs release {needs} or later, but all otherwise eligible nodes \
+                     run an older release"
                 )
             }
             NoPlace::Closed { nodes, count } => {
                 let list: Vec<String> = nodes.iter().map(|(node, state)| format!("{node} is {state}")).collect();
-                write!(f, "the nodes that would do take no flows: {}", list.join(", "))?;
+                write!(f, "no eligible node is accepting flows: {}", list.join(", "))?;
                 if *count > nodes.len() { write!(f, " and {} more", count - nodes.len()) } else { Ok(()) }
             }
             NoPlace::Full { weight, count, node, left } => write!(
                 f,
-                "its weight {weight} is more than any node that would do has left of its capacity \
-                 ({count} would do; {node} has the most left: {left})"
+                "no eligible node has enough free capacity for the flow's weight of {weight} (eligible \
+                 nodes: {count}; most free capacity: {left}, on {node})"
             ),
         }
     }

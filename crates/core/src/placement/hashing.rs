@@ -1,4 +1,5 @@
-//! What hashing would make of the same flows and nodes. For comparison only: nothing is placed by it.
+//! Computes how hash-based placement would distribute the same flows over the same nodes. This is for comparison only,
+//! and never used to place flows.
 
 use std::{cmp::Reverse, collections::HashMap};
 
@@ -9,45 +10,47 @@ use super::{
 };
 use crate::{id::NodeName, moment::Dice, record::Why};
 
-/// A way to say which node has which flow.
+/// A method of assigning flows to nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PlacementMethod {
-    /// [`plan()`], from where everybody is.
+    /// Tenure's own [`plan()`], starting from the current placement.
     Planner,
-    /// The id's hash, modulo the number of nodes.
+    /// The hash of the flow ID, modulo the number of nodes.
     Modulo,
-    /// Consistent hashing: the node whose hash together with the id is greatest (rendezvous).
+    /// Consistent (rendezvous) hashing: the node whose name, hashed together with the flow ID, gives the greatest
+    /// value.
     Consistent,
-    /// The same, but no node takes more than 1.1 times the mean weight: the next greatest then.
+    /// Consistent hashing with bounded loads. A node takes at most 1.1 times the mean weight, and further flows go to
+    /// the node with the next greatest hash.
     Bounded,
 }
 
-/// What a method makes of a list.
+/// The result of placing a set of flows with one method.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Compared {
-    /// Which.
+    /// The method that was used.
     pub method: PlacementMethod,
-    /// By node, in name order: the weight it has.
+    /// The total weight on each node, in order of node name.
     pub weights: Vec<u64>,
-    /// By node: the measured load that goes with its flows.
+    /// The total measured load of the flows on each node, in order of node name.
     pub loads: Vec<u64>,
-    /// Flows that change their node when one goes, and how many had to: its own.
+    /// The number of flows that move when one node leaves, and the unavoidable minimum: that node's own flows.
     pub goes: (usize, usize),
-    /// Flows that change their node when one comes, and how many had to: an even share.
+    /// The number of flows that move when one node joins, and the unavoidable minimum: an even share.
     pub comes: (usize, usize),
-    /// Flows on nodes without the labels that they require.
+    /// The number of flows on nodes that lack their required labels.
     pub misplaced: usize,
-    /// Nodes that have more than their capacity.
+    /// The number of nodes that exceed their capacity.
     pub overfull: usize,
-    /// Flows that have no node.
+    /// The number of flows without a node.
     pub unplaced: usize,
 }
 
-/// Compares all methods on one input; `load` is what was measured of a flow, by its place in the input.
+/// Compares all methods on one input. `load` returns a flow's measured load, given its index in the input.
 pub fn compare(input: &PlacementInput, load: impl Fn(usize) -> u64) -> Vec<Compared> {
     let methods =
         [PlacementMethod::Planner, PlacementMethod::Consistent, PlacementMethod::Bounded, PlacementMethod::Modulo];
-    // Hashing knows no cordon, and would have more nodes to use.
+    // Hashing ignores cordons, so open every node to make the comparison fair.
     let mut input = input.clone();
     input.nodes.iter_mut().for_each(|node| node.state = SlotState::Open);
     methods.into_iter().map(|method| compared(&input, method, &load)).collect()
@@ -84,7 +87,7 @@ fn compared(input: &PlacementInput, method: PlacementMethod, load: &impl Fn(usiz
     }
 }
 
-/// The last node goes: its flows have to move.
+/// Removes the last node. Returns the number of flows that move, and the number that were on that node.
 fn goes(now: &PlacementInput, method: PlacementMethod) -> (usize, usize) {
     let Some(last) = now.nodes.len().checked_sub(1).filter(|last| *last > 0) else { return (0, 0) };
     let mut after = now.clone();
@@ -98,11 +101,11 @@ fn goes(now: &PlacementInput, method: PlacementMethod) -> (usize, usize) {
     (moved(now, &method.homes(&after)), orphans)
 }
 
-/// A node like the last one comes: it should get its share, from whomever.
+/// Adds a copy of the last node. Returns the number of flows that move, and the new node's fair share.
 fn comes(now: &PlacementInput, method: PlacementMethod) -> (usize, usize) {
     let Some(last) = now.nodes.last() else { return (0, 0) };
     let mut after = now.clone();
-    // Greater than all names, so that the numbers of the others stay.
+    // The new name sorts last, so the indexes of the other nodes do not change.
     let name = NodeName::new(&format!("{}z", last.name)).unwrap_or_else(|_| last.name.clone());
     after.nodes.push(NodeSlot { name, ..last.clone() });
     (moved(now, &method.homes(&after)), now.flows.len() / after.nodes.len())
@@ -127,7 +130,7 @@ fn placed(input: &PlacementInput, homes: &[Option<u32>]) -> PlacementInput {
 }
 
 impl PlacementMethod {
-    /// Which node has each flow, by their places in the input.
+    /// Returns the index of the node that this method chooses for each flow, in the order of the input's flows.
     pub fn homes(self, input: &PlacementInput) -> Vec<Option<u32>> {
         if self == PlacementMethod::Planner {
             return planned(input);
@@ -164,12 +167,12 @@ fn planned(input: &PlacementInput) -> Vec<Option<u32>> {
     input.flows.iter().map(|flow| moves.get(&flow.id).copied().unwrap_or_else(|| stays(&flow.location))).collect()
 }
 
-/// The same on every machine.
+/// Hashes `text`, with the same result on every machine.
 fn hash(text: &str) -> u64 {
     Dice::from_seed(0).fork(text).roll()
 }
 
-/// How many times the mean the greatest is.
+/// Returns the ratio of the highest load to the mean load.
 pub fn unevenness(loads: &[u64]) -> f64 {
     let sum: u64 = loads.iter().sum();
     let most = loads.iter().max().copied().unwrap_or(0);

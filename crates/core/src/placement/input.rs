@@ -1,5 +1,4 @@
-//! The cluster as the planner sees it: names become small numbers once, so that planning itself
-//! compares integers.
+//! The planner's view of the cluster. Names are converted to indexes once, so that planning only compares integers.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -11,110 +10,110 @@ use crate::{
     release::Release,
 };
 
-/// Labels of a node, or such that a node must have.
+/// The labels that a node has, or that a flow requires of its node.
 pub type Labels = BTreeMap<String, String>;
 
-/// What a flow asks of a node.
+/// The requirements that a flow places on its node.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Require {
-    /// These labels.
+    /// The labels that the node must have.
     pub labels: Labels,
-    /// At least this release: an older one cannot read the flow's record.
+    /// The minimum release. An older node cannot read the flow's record.
     pub release: Release,
 }
 
-/// The cluster at one revision, as far as placement goes.
+/// The parts of the cluster state at one revision that matter for placement.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct PlacementInput {
-    /// The live nodes that run flows, in the order of their names.
+    /// The live nodes that run flows, sorted by name.
     pub nodes: Vec<NodeSlot>,
-    /// The flows that should run, in the order of their ids.
+    /// The flows that should run, sorted by ID.
     pub flows: Vec<FlowSlot>,
-    /// The distinct requirements; [`FlowSlot::require`] is an index into it. There is always a first one, and
-    /// it asks for nothing.
+    /// The distinct requirements, indexed by [`FlowSlot::require`]. The first entry always exists and requires nothing.
     pub requires: Vec<Require>,
-    /// How many distinct spread values there are; [`FlowSlot::spread`] is below it.
+    /// The number of distinct spread values. Every [`FlowSlot::spread`] is less than this.
     pub spreads: u32,
-    /// The flows that fail on their node because of that node, and should go elsewhere.
+    /// The flows that fail because of a problem on their current node, and should therefore move.
     pub given_back: BTreeSet<FlowId>,
 }
 
-/// A node that flows can be on.
+/// A node on which flows can be placed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NodeSlot {
-    /// Its name.
+    /// The node's name.
     pub name: NodeName,
-    /// Its session.
+    /// The node's current session.
     pub session: SessionId,
-    /// Its labels.
+    /// The node's labels.
     pub labels: Labels,
-    /// The release that it runs.
+    /// The release that the node runs.
     pub release: Release,
-    /// The most weight it takes; none means no limit.
+    /// The maximum total weight of the node's flows, or `None` for no limit.
     pub capacity: Option<u64>,
-    /// Whether it takes and keeps flows.
+    /// Whether the node accepts new flows and keeps its current ones.
     pub state: SlotState,
 }
 
-/// Whether a node takes and keeps flows.
+/// Whether a node accepts new flows and keeps its current ones.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SlotState {
-    /// Takes and keeps.
+    /// The node accepts new flows and keeps its current ones.
     Open,
-    /// Keeps what it has, takes no more.
+    /// The node keeps its current flows but accepts no new ones.
     Cordoned,
-    /// The same because of its own checks, but it takes flows that have no other place.
+    /// The node is failing its own checks. It is treated as cordoned, except that it accepts flows that no other node
+    /// can take.
     Unfit,
-    /// Hands over what it has: an operator drains it.
+    /// The node hands over its flows because an operator is draining it.
     Draining,
-    /// Hands over what it has: its process was told to stop.
+    /// The node hands over its flows because its process is shutting down.
     Leaving,
 }
 
 /// A flow that should run.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FlowSlot {
-    /// Which flow.
+    /// The flow's ID.
     pub id: FlowId,
-    /// How heavy it is.
+    /// The amount of a node's capacity that the flow uses.
     pub weight: u64,
     /// Index into [`PlacementInput::requires`].
     pub require: u32,
-    /// Flows with the same number are spread over the nodes.
+    /// The index of the flow's spread value. Flows with the same value are spread evenly over the nodes.
     pub spread: Option<u32>,
-    /// The node a person asked for, as long as that has not been carried out.
+    /// The node to which an operator has asked to move the flow, until that request has been handled.
     pub requested: Option<u32>,
-    /// How often it has changed hands (its epoch): where it makes no other difference, those that
-    /// moved least move first.
+    /// The flow's epoch, which counts its changes of owner. Other things being equal, the flows that have moved least
+    /// often are moved first.
     pub epoch: u64,
-    /// Where it is.
+    /// The flow's current location.
     pub location: Location,
 }
 
-/// Where a flow is. Numbers are indexes into [`PlacementInput::nodes`].
+/// The location of a flow. The numbers are indexes into [`PlacementInput::nodes`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Location {
-    /// Nowhere; why.
+    /// The flow is unassigned, for this reason.
     Nowhere(Why),
-    /// A node has it. `asked`: because a person wanted it there.
+    /// A node holds the flow.
     On {
-        /// Which node.
+        /// The index of the holder.
         node: u32,
-        /// See above.
+        /// Whether the flow is on this node because an operator moved it there.
         asked: bool,
     },
-    /// It is moving there and is left alone.
+    /// The flow is already moving to this node, so the planner must not touch it.
     MovingTo(u32),
 }
 
 impl PlacementInput {
-    /// The view of a cluster state as it stands.
+    /// Builds the planner's view of a cluster state.
     pub fn build(cluster_state: &ClusterState) -> PlacementInput {
         PlacementInput::with(cluster_state, |_| Override::AsRecorded)
     }
 
-    /// The view of a cluster state in which some flows are seen otherwise: the coordinator has written
-    /// about them and the cluster state does not show it yet, or its patience with them is over.
+    /// Builds the planner's view with overrides for some flows. The coordinator overrides a flow if it has a write that
+    /// the cluster state does not show yet, or if its holder has timed out.
     pub(crate) fn with<'p>(cluster_state: &'p ClusterState, seen: impl Fn(&FlowId) -> Override<'p>) -> PlacementInput {
         let mut builder = Builder::new(cluster_state);
         for records in Records::all(cluster_state) {
@@ -141,30 +140,30 @@ impl PlacementInput {
         builder.view
     }
 
-    /// The number of a node.
+    /// Returns the index of the named node.
     pub fn node(&self, name: &NodeName) -> Option<u32> {
         self.nodes.binary_search_by(|node| node.name.cmp(name)).ok().map(|i| i as u32)
     }
 }
 
-/// How one flow is to be seen.
+/// Determines how the planner treats one flow.
 pub(crate) enum Override<'p> {
-    /// As the cluster state says.
+    /// Use the flow's records as they are.
     AsRecorded,
-    /// As the cluster state says, and its holder, which it should leave, is not to be counted on to let it go: nobody
-    /// else is given its room.
+    /// Use the flow's records, but do not count on its holder to release it. The capacity that the flow uses there is
+    /// not offered to other flows.
     Stuck,
-    /// As if this assignment were recorded.
+    /// Treat the flow as if this assignment were already stored.
     Given(&'p Assignment),
-    /// As if nobody had it.
+    /// Treat the flow as unassigned.
     Homeless(Why),
-    /// Not at all.
+    /// Leave the flow out of the plan.
     Ignored,
 }
 
 struct Builder<'p> {
     view: PlacementInput,
-    /// The oldest release that a node runs.
+    /// The oldest release that any node in the view runs.
     oldest: Release,
     nodes: HashMap<&'p NodeName, u32>,
     requires: HashMap<(&'p Labels, Release), u32>,
@@ -200,7 +199,7 @@ impl<'p> Builder<'p> {
         Builder { view, oldest, nodes, requires: HashMap::new(), spreads: HashMap::new() }
     }
 
-    /// Where a flow is, if the planner has anything to do with it.
+    /// Returns the location of a flow, or `None` if the flow does not concern the planner.
     fn place(&self, lifecycle: Lifecycle, assignment: Option<&Assignment>) -> Option<Location> {
         match lifecycle {
             Lifecycle::Homeless { why, .. } => Some(Location::Nowhere(why)),
@@ -209,7 +208,8 @@ impl<'p> Builder<'p> {
                 self.nodes.get(&node).map(|node| Location::On { node: *node, asked })
             }
             Lifecycle::Moving { from, to, to_live, .. } => {
-                // Without its target the holder lets it go by itself; until then it weighs there.
+                // If the target is gone, the holder releases the flow on its own. Until then, the flow counts against
+                // the holder.
                 let at = if to_live { to } else { from };
                 self.nodes.get(&at).map(|node| Location::MovingTo(*node))
             }
@@ -284,24 +284,24 @@ impl<'p> Builder<'p> {
 }
 
 impl SlotState {
-    /// True if it takes flows.
+    /// Returns true if the node accepts new flows.
     pub fn takes(self) -> bool {
         self == SlotState::Open
     }
 
-    /// True if it keeps the flows it has.
+    /// Returns true if the node keeps its current flows.
     pub fn keeps(self) -> bool {
         matches!(self, SlotState::Open | SlotState::Cordoned | SlotState::Unfit)
     }
 }
 
 impl NodeSlot {
-    /// True if it has all that is required.
+    /// Returns true if the node meets all of the requirements.
     pub fn has(&self, require: &Require) -> bool {
         self.release >= require.release && self.is_labelled(&require.labels)
     }
 
-    /// True if it has all of these labels.
+    /// Returns true if the node has all of these labels.
     pub fn is_labelled(&self, labels: &Labels) -> bool {
         labels.iter().all(|(key, value)| self.labels.get(key) == Some(value))
     }

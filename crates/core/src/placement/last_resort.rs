@@ -1,5 +1,5 @@
-//! A flow that no fit node can take goes to an unfit one. That node may lack only what other flows need, and a failed
-//! check must never leave a cluster without a place for its flows.
+//! Places a flow on an unfit node if no fit node can take it. The unfit node may only lack something that other flows
+//! need, and a failed check must never leave a cluster with nowhere to run its flows.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use super::{
     policy::Policy,
 };
 
-/// Adds places on unfit nodes for the flows that `plan` leaves without a node.
+/// Extends `plan` by placing its unassigned flows on unfit nodes.
 pub(super) fn complete(view: &PlacementInput, mut plan: Plan, policy: &Policy) -> Plan {
     let has_unfit_nodes = view.nodes.iter().any(|node| node.state == SlotState::Unfit);
     if !has_unfit_nodes || plan.unplaced.iter().all(|flow| flow.stays.is_some()) {

@@ -1,5 +1,5 @@
-//! The layout that a plan is worked out on: who sits where, how heavy each node is, and which node
-//! is the best for a flow, each in logarithmic time.
+//! The planner's working data structure. It gives each flow's node, each node's load and the best node for a flow, each
+//! in logarithmic time.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -8,30 +8,32 @@ use super::{
     score::Score,
 };
 
-/// See the module's head. Only open nodes are ever offered; a closed one may be sat in.
+/// A tentative placement of flows on nodes. Only open nodes are offered for new flows, but a closed node can still hold
+/// flows.
 pub(crate) struct Layout<'v> {
     view: &'v PlacementInput,
-    /// The weight in each node.
+    /// The total weight on each node.
     load: Vec<u64>,
-    /// Where each flow is.
+    /// The node of each flow.
     at: Vec<Option<u32>>,
-    /// By class: the open nodes that its flows may have and that are not full, lightest first. A
-    /// class is one set of nodes; requirements that the same nodes satisfy share it.
+    /// For each class, its open nodes that are not full, lightest first. A class is a set of eligible nodes;
+    /// requirements that are met by the same nodes share one class.
     lightest: Vec<BTreeSet<(u64, u32)>>,
-    /// By class: all its nodes, in order.
+    /// For each class, all of its nodes in ascending order.
     nodes: Vec<Vec<u32>>,
-    /// By node: the classes it is in.
+    /// For each node, the classes that it belongs to.
     member: Vec<Vec<u32>>,
-    /// By requirement: its class.
+    /// For each requirement, its class.
     class: Vec<u32>,
-    /// By flow: its spread group, the flows of one spread value within one class.
+    /// For each flow, its spread group: the flows with the same spread value and the same class.
     group: Vec<Option<u32>>,
-    /// By spread group and node: how many.
+    /// The number of flows for each pair of spread group and node.
     group_size: HashMap<(u32, u32), u32>,
-    /// By spread group: no room that is offered to it has fewer. A lower bound, raised when a search proves
-    /// it, so that most searches end early; good only for the era that it was proved in.
+    /// For each spread group, an era and a lower bound on the group's flow count on any available node. The bound is
+    /// raised whenever a search proves it, so that most searches can end early. It is only valid in the era in which it
+    /// was proved.
     floor: Vec<(u64, u32)>,
-    /// Rises when a node with a limit gets lighter: it may be offered again.
+    /// Incremented whenever a node with a capacity limit loses weight, because that node may become available again.
     era: u64,
 }
 
@@ -92,7 +94,7 @@ impl<'v> Layout<'v> {
         self.at[flow as usize]
     }
 
-    /// True if the flow is where the view has it.
+    /// Returns true if the flow is still in the location that it has in the input.
     pub(crate) fn is_unmoved(&self, flow: u32) -> bool {
         let before = match self.flow(flow).location {
             Location::Nowhere(_) => None,
@@ -113,12 +115,12 @@ impl<'v> Layout<'v> {
         self.class[self.flow(flow).require as usize]
     }
 
-    /// All open nodes of a class, full or not.
+    /// Returns all open nodes of a class, including full ones.
     pub(crate) fn nodes_of(&self, class: u32) -> &[u32] {
         &self.nodes[class as usize]
     }
 
-    /// The open nodes of a class that are not full, lightest first. Class 0 requires nothing.
+    /// Returns the open nodes of a class that are not full, lightest first. Class 0 has no requirements.
     pub(crate) fn lightest(&self, class: u32) -> impl Iterator<Item = (u64, u32)> + '_ {
         self.lightest[class as usize].iter().copied()
     }
@@ -127,12 +129,12 @@ impl<'v> Layout<'v> {
         self.group[flow as usize]
     }
 
-    /// How many of that spread group are in that node.
+    /// Returns the number of the spread group's flows on this node.
     pub(crate) fn group_size(&self, group: u32, node: u32) -> u32 {
         self.group_size.get(&(group, node)).copied().unwrap_or(0)
     }
 
-    /// True if the node is open to the flow and has space for it.
+    /// Returns true if the node is open, is eligible for the flow, and has capacity for it.
     pub(crate) fn may_have(&self, flow: u32, node: u32) -> bool {
         self.nodes_of(self.class_of(flow)).binary_search(&node).is_ok() && self.has_space(flow, node)
     }
@@ -142,13 +144,13 @@ impl<'v> Layout<'v> {
         self.view.nodes[node as usize].capacity.is_none_or(|most| self.load(node).saturating_add(weight) <= most)
     }
 
-    /// How good a node is for a flow, as things are now.
+    /// Scores a node for a flow under the current layout.
     pub(crate) fn score(&self, flow: u32, node: u32) -> Score {
         let group = self.group_of(flow).map_or(0, |group| self.group_size(group, node));
         Score { group, load: self.load(node), node }
     }
 
-    /// The best node for a flow that is nowhere.
+    /// Returns the score of the best node that could take the flow.
     pub(crate) fn best(&mut self, flow: u32) -> Option<Score> {
         let group = self.group_of(flow);
         let floor = group.map_or(0, |group| self.floor_of(group));
@@ -164,10 +166,10 @@ impl<'v> Layout<'v> {
                 best = Some(score);
             }
             if score.group <= floor {
-                return best; // No node has fewer, and those that follow are heavier.
+                return best; // No node has fewer flows of this group, and the remaining nodes are heavier.
             }
         }
-        // Every node was looked at: that proves the floor, unless some were passed over.
+        // A search of all nodes proves a new lower bound, unless some were skipped for lack of capacity.
         if let (Some(group), Some(best), false) = (group, best, full) {
             self.floor[group as usize] = (self.era, best.group);
         }
@@ -219,7 +221,7 @@ impl<'v> Layout<'v> {
     }
 }
 
-/// True if at least the lightest flow has space.
+/// Returns true if the node has capacity for a flow of the minimum weight.
 fn has_room(node: &NodeSlot, load: u64) -> bool {
     node.capacity.is_none_or(|most| load < most)
 }

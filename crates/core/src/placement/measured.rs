@@ -1,4 +1,5 @@
-//! How busy nodes are, and with which flows. Nodes tell counters, so a report that is lost costs nothing.
+//! Measures the CPU load of each node and the traffic of each flow. Nodes report cumulative counters, so a lost report
+//! does no harm.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,24 +10,26 @@ use crate::{
     token::Token,
 };
 
-/// A record costs about as much as so many bytes. A rough figure will do: the next round says what came of it.
+/// The cost of processing one record, expressed as a number of bytes. A rough estimate is enough, because the next
+/// round measures the actual effect of a swap.
 const RECORD_BYTES: u64 = 100;
-/// A shorter time says little.
+/// Minimum time between two samples for a meaningful measurement, in milliseconds.
 const SPAN_MIN_MS: u64 = 500;
 
-/// What a process says of itself.
+/// The CPU counters that a process reports about itself.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ProcessorTime {
-    /// When, by its own clock.
+    /// The time of the sample on the process's own clock, in milliseconds.
     pub at_ms: u64,
-    /// For how long its threads have used a processor, or waited for one.
+    /// The total time for which the process's threads have run on a processor or waited for one, in milliseconds.
     pub wanted_ms: u64,
-    /// How many it may use, in thousandths.
+    /// The number of processors that the process may use, in thousandths.
     pub allowed: u64,
 }
 
 impl ProcessorTime {
-    /// What it wanted between the two.
+    /// Returns the average CPU demand since the `earlier` sample, or `None` if the two are too close together or out of
+    /// order.
     pub fn since(self, earlier: ProcessorTime) -> Option<Processors> {
         let span = self.at_ms.checked_sub(earlier.at_ms).filter(|span| *span >= SPAN_MIN_MS)?;
         let wanted = self.wanted_ms.checked_sub(earlier.wanted_ms)?.checked_mul(1000)? / span;
@@ -34,44 +37,44 @@ impl ProcessorTime {
     }
 }
 
-/// A node's processors, in thousandths of one.
+/// A node's CPU limit and demand, in thousandths of a processor.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Processors {
-    /// How many it may use.
+    /// The CPU that the node may use.
     pub allowed: u64,
-    /// How many it used, or waited for.
+    /// The CPU that the node used or waited for.
     pub wanted: u64,
 }
 
 impl Processors {
-    /// How busy it is, in thousandths. Above 1000 its threads queue.
+    /// Returns the node's load in thousandths of its limit. Above 1000, its threads are queueing for a processor.
     pub fn busy(self) -> u64 {
         self.wanted.saturating_mul(1000) / self.allowed.max(1)
     }
 }
 
-/// All counters at one time.
+/// A sample of the counters of all nodes and flows.
 #[derive(Clone, Debug, Default)]
 pub struct CounterSample {
-    /// Of the nodes that tell theirs.
+    /// The session and CPU counters of each node that reports them.
     pub nodes: BTreeMap<NodeName, (SessionId, ProcessorTime)>,
-    /// Bytes and records, under that token.
+    /// For each flow, its fencing token and the bytes and records counted under that token.
     pub flows: BTreeMap<FlowId, (Token, u64, u64)>,
 }
 
-/// What was measured over one round. It is never stored.
+/// The load measured over one round. It is never stored.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Measured {
-    /// The nodes that were there all the time, those that run no flows, too.
+    /// The CPU load of each node that was present for the whole round, including nodes that run no flows.
     pub nodes: BTreeMap<NodeName, Processors>,
-    /// The work of each flow.
+    /// The work done by each flow: its bytes, plus a fixed cost per record.
     pub flows: BTreeMap<FlowId, u64>,
-    /// Those that were started meanwhile. They stay where they are.
+    /// The flows that started during the round. They are not swapped.
     pub started: BTreeSet<FlowId>,
 }
 
 impl CounterSample {
-    /// What happened between the two.
+    /// Returns the load between the `earlier` sample and this one.
     pub fn since(&self, earlier: &CounterSample) -> Measured {
         let nodes = self.nodes.iter().filter_map(|(name, (session, time))| {
             let (_, then) = earlier.nodes.get(name).filter(|then| then.0 == *session)?;
@@ -105,6 +108,6 @@ mod tests {
         assert_eq!(Vec::from_iter(nodes.into_values().map(Processors::busy).chain(flows.into_values())), [300, 1070]);
         let anew = sample(2, 15).since(&sample(1, 5));
         assert_eq!((started.len(), anew.started.len(), anew.nodes.len()), (0, 1, 0));
-        assert!(sample(1, 5).since(&sample(1, 5)).nodes.is_empty(), "it has said nothing since");
+        assert!(sample(1, 5).since(&sample(1, 5)).nodes.is_empty(), "there is no newer sample");
     }
 }

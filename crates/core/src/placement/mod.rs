@@ -1,15 +1,16 @@
-//! Which node runs what, and why.
+//! Decides which node runs each flow, and records why.
 //!
-//! [`plan()`] is pure, total and deterministic: a [`PlacementInput`] and a [`Policy`] in, a [`Plan`] out, the
-//! same on any machine. It cannot fail; what finds no home is part of the answer, with its reason.
+//! [`plan()`] is pure, total and deterministic. It turns a [`PlacementInput`] and a [`Policy`] into a [`Plan`], with
+//! the same result on every machine. It cannot fail: a flow that cannot be placed is listed in the plan, with the
+//! reason.
 //!
-//! The goals, in their order:
+//! The goals, in order of priority:
 //!
-//! 1. hard constraints: required labels, capacity, closed nodes, a person's request;
-//! 2. flows of one spread value are evenly spread over the nodes that may have them;
-//! 3. weight is even over the nodes (equal weights: the fullest and the emptiest node differ by at
-//!    most one flow, wherever the constraints allow);
-//! 4. nothing moves that need not.
+//! 1. Meet the hard constraints: required labels, capacity, closed nodes and moves requested by an operator.
+//! 2. Spread flows with the same spread value evenly over their eligible nodes.
+//! 3. Balance weight across the nodes. With equal weights, the fullest and the emptiest node differ by at most one
+//!    flow, wherever the constraints allow.
+//! 4. Move as few flows as possible.
 
 mod last_resort;
 mod layout;

@@ -1,4 +1,4 @@
-//! From a view to a plan.
+//! The planner, which computes a [`Plan`] from a [`PlacementInput`].
 
 use std::{
     cmp::Reverse,
@@ -19,66 +19,67 @@ use crate::{
     record::Why,
 };
 
-/// What the planner says.
+/// The output of the planner.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Plan {
-    /// Who goes where, in the order in which it matters: first those without a home, then those
-    /// that must leave, then what evens out; but what others make room for comes after them. Any
-    /// prefix of it is a sound plan of its own, but for flows that trade places between full nodes.
+    /// The moves, most important first: unassigned flows, then flows that must leave their node, then rebalancing.
+    /// However, a move comes after any moves that free capacity for it. Every prefix is therefore a valid plan, except
+    /// where flows swap places between full nodes.
     pub moves: Vec<Move>,
-    /// Who finds no place, or no better one than the one it should leave, and why; in id order.
+    /// The flows that need a node, or a different node, but cannot get one. Sorted by ID.
     pub unplaced: Vec<Unplaced>,
-    /// What each node carries, before and after; in name order.
+    /// The weight on each node before and after the plan, sorted by node name.
     pub loads: Vec<Load>,
 }
 
-/// One flow goes to one node.
+/// A planned assignment of one flow to a node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Move {
-    /// Which flow.
+    /// The flow to move.
     pub flow: FlowId,
-    /// The live node that has it; none if nobody has.
+    /// The live node that currently holds the flow, or `None` if the flow is unassigned.
     pub from: Option<NodeName>,
-    /// Where it goes.
+    /// The target node.
     pub to: NodeName,
-    /// The session of that node that is meant.
+    /// The target node's session at the time of planning.
     pub to_session: SessionId,
-    /// Why.
+    /// The reason for the move.
     pub why: Why,
 }
 
-/// A flow that finds no place.
+/// A flow for which no node was found.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Unplaced {
-    /// Which flow.
+    /// The flow's ID.
     pub flow: FlowId,
-    /// The node that keeps it although it should leave; none if it does not run.
+    /// The node that keeps running the flow even though it should move, or `None` if the flow is not running.
     pub stays: Option<NodeName>,
-    /// What is in its way.
+    /// The reason why no node was found.
     pub why: NoPlace,
 }
 
-/// What a node carries.
+/// The total weight on one node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Load {
-    /// Which node.
+    /// The node's name.
     pub node: NodeName,
-    /// The weight on it now.
+    /// The weight on the node now.
     pub before: u64,
-    /// The weight on it after the plan.
+    /// The weight on the node once the plan has been carried out.
     pub after: u64,
 }
 
-/// What the planner would do about a cluster state now; changes nothing.
+/// Returns the plan for a cluster state, without changing anything.
 pub fn preview(cluster_state: &ClusterState, policy: &Policy) -> Plan {
     plan(&PlacementInput::build(cluster_state), policy)
 }
 
-/// Says whether a flow could be moved to a node now, and what is in the way if not.
+/// Checks whether a flow could be moved to a node now.
 ///
 /// # Errors
 ///
-/// What is in the way. A flow that should not run can be moved nowhere; that is not checked here.
+/// Returns the reason why the node cannot take the flow. A flow that should not be running cannot be moved anywhere,
+/// but this function gives no specific reason for that case.
 pub fn can_have(cluster_state: &ClusterState, flow: &FlowId, node: &NodeName) -> Result<(), NoPlace> {
     let view = PlacementInput::build(cluster_state);
     match (view.node(node), view.flows.binary_search_by(|slot| slot.id.cmp(flow))) {
@@ -89,7 +90,7 @@ pub fn can_have(cluster_state: &ClusterState, flow: &FlowId, node: &NodeName) ->
 
 fn has_room(mut view: PlacementInput, node: u32, flow: usize) -> Result<(), NoPlace> {
     let id = &view.flows[flow].id;
-    // Only that node is left, so that what is in the way is said of it and of nothing else.
+    // Plan with only this node, so that the explanation refers to no other node.
     let own = |place: &Location| matches!(place, Location::On { node: at, .. } | Location::MovingTo(at) if *at == node);
     let load: u64 = view.flows.iter().filter(|s| own(&s.location) && s.id != *id).map(|s| s.weight).sum();
     let mut only = view.nodes.swap_remove(node as usize);
@@ -103,12 +104,12 @@ fn has_room(mut view: PlacementInput, node: u32, flow: usize) -> Result<(), NoPl
     }
 }
 
-/// See the head of [`crate::placement`].
+/// Computes a plan. See [`crate::placement`] for its goals.
 pub fn plan(view: &PlacementInput, policy: &Policy) -> Plan {
     last_resort::complete(view, plan_on_open_nodes(view, policy), policy)
 }
 
-/// The plan that gives nothing to unfit nodes.
+/// Computes a plan that assigns no flows to unfit nodes.
 pub(super) fn plan_on_open_nodes(view: &PlacementInput, policy: &Policy) -> Plan {
     let mut planner = Planner::new(view);
     planner.place_as_recorded();
@@ -117,31 +118,31 @@ pub(super) fn plan_on_open_nodes(view: &PlacementInput, policy: &Policy) -> Plan
         let waiting = planner.unplaced.len();
         planner.place_the_unplaced();
         let mut moved = planner.unplaced.len() < waiting;
-        // Each of the three only ever makes its own goal better and no earlier goal worse: it ends.
+        // This loop terminates, because each pass only improves its own goal and never worsens a higher-priority one.
         while planner.relieve_the_overloaded()
             || policy.rebalance && planner.spread_out()
             || policy.rebalance && planner.even_out(policy.slack)
         {
             moved = true;
         }
-        // What has moved may have made room for somebody who found none.
+        // The moves may have freed capacity for a flow that is still unplaced; if so, try again.
         if planner.unplaced.is_empty() || !moved {
             return planner.plan();
         }
     }
 }
 
-/// The work in progress.
+/// The state of a plan in progress.
 struct Planner<'v> {
     view: &'v PlacementInput,
     layout: Layout<'v>,
-    /// By flow: why it moves, if for another reason than evening out.
+    /// For each flow, the reason for its move, unless the reason is rebalancing.
     why: Vec<Option<Why>>,
-    /// By flow: whether it may be moved to even things out.
+    /// For each flow, whether it may be moved for rebalancing.
     free: Vec<bool>,
-    /// Seats that need another place, or any.
+    /// The flows that need a node, or a different node.
     unplaced: Vec<u32>,
-    /// By node that carries more than it may: a flow that it would let go of.
+    /// For each node that is over capacity, a flow that should leave it but has nowhere to go.
     stuck: BTreeMap<u32, u32>,
     before: Vec<u64>,
 }
@@ -160,7 +161,7 @@ impl<'v> Planner<'v> {
         }
     }
 
-    /// Everybody sits down where they are; who cannot stay there stands up again.
+    /// Puts every flow on its current node, then marks the flows that cannot stay there as unplaced.
     fn place_as_recorded(&mut self) {
         for flow in 0..self.view.flows.len() as u32 {
             match &self.layout.flow(flow).location {
@@ -187,15 +188,15 @@ impl<'v> Planner<'v> {
         }
     }
 
-    /// It needs another place; until it has one it goes on weighing where it is.
+    /// Marks a flow as needing another node. Until it gets one, it still counts against its current node.
     fn unplace(&mut self, flow: u32, why: Why) {
         self.why[flow as usize] = Some(why);
         self.free[flow as usize] = false;
         self.unplaced.push(flow);
     }
 
-    /// A node that carries more than it may (its capacity or a weight was changed) lets go of as
-    /// few flows as will do, if there is a place for them.
+    /// Moves as few flows as necessary off nodes that are over capacity, provided that other nodes can take them. A
+    /// node can be over capacity after its limit or a flow's weight was changed.
     fn relieve_the_overloaded(&mut self) -> bool {
         let overloaded: BTreeSet<u32> =
             (0..self.view.nodes.len() as u32).filter(|node| self.excess(*node) > 0).collect();
@@ -213,7 +214,7 @@ impl<'v> Planner<'v> {
         let mut moved = false;
         for (node, mut flows) in sitting {
             while let excess @ 1.. = self.excess(node) {
-                // The lightest that suffices alone, else the heaviest there is.
+                // Pick the lightest flow that removes the whole excess, or else the heaviest flow.
                 let enough = flows.range((excess, Reverse(u32::MAX))..).next().copied();
                 let Some(first) = enough.or_else(|| flows.last().copied()) else { break };
                 flows.remove(&first);
@@ -241,7 +242,8 @@ impl<'v> Planner<'v> {
         best.is_some()
     }
 
-    /// A person's request comes before balance. One that cannot be granted is passed over.
+    /// Applies the moves that operators have requested, which take priority over balance. A request that cannot be met
+    /// is ignored.
     fn grant_requests(&mut self) {
         for flow in 0..self.view.flows.len() as u32 {
             let Some(request) = self.layout.flow(flow).requested else { continue };
@@ -257,7 +259,8 @@ impl<'v> Planner<'v> {
         self.unplaced.retain(|flow| why[*flow as usize] != Some(Why::Asked));
     }
 
-    /// Those with the fewest possible places first, then the heaviest: the light ones fill the gaps.
+    /// Places the unplaced flows: those with the fewest eligible nodes first, then the heaviest, so that light flows
+    /// fill the gaps.
     fn place_the_unplaced(&mut self) {
         let layout = &mut self.layout;
         let mut unplaced = std::mem::take(&mut self.unplaced);
@@ -271,13 +274,13 @@ impl<'v> Planner<'v> {
                     layout.shift(flow, best.node);
                     self.free[flow as usize] = true;
                 }
-                // It stays where it is, if anywhere, until something better is there.
+                // The flow stays on its current node, if it has one, until a better node is available.
                 None => self.unplaced.push(flow),
             }
         }
     }
 
-    /// Brings each spread group's fullest and emptiest node to within one flow.
+    /// Moves flows until, within each spread group, the fullest and the emptiest node differ by at most one flow.
     fn spread_out(&mut self) -> bool {
         let mut moved = false;
         let mut groups: BTreeMap<u32, BTreeMap<u32, Vec<u32>>> = BTreeMap::new();
@@ -297,7 +300,7 @@ impl<'v> Planner<'v> {
         moved
     }
 
-    /// A flow of the spread group's fullest node that belongs in its emptiest.
+    /// Finds a flow to move from the spread group's fullest node to its emptiest. Returns (flow, from, to).
     fn unevenness(&mut self, group: u32, nodes: &BTreeMap<u32, Vec<u32>>) -> Option<(u32, u32, u32)> {
         let layout = &mut self.layout;
         let givers = nodes.iter().filter(|(_, flows)| !flows.is_empty());
@@ -318,9 +321,9 @@ impl<'v> Planner<'v> {
         matches!(self.view.flows[flow as usize].location, Location::On { .. })
     }
 
-    /// Moves weight from the heaviest nodes to the lightest, heavy flows first, as long as that
-    /// brings the two nearer without overshooting. No flow leaves a room for one that is then
-    /// heavier, so the sum of squares falls with each move, and it ends.
+    /// Moves flows from the heaviest nodes to the lightest, heavy flows first, as long as a move narrows the gap
+    /// without reversing it. The target never ends up heavier than the source, so the sum of squared loads falls with
+    /// each move and the loop terminates.
     fn even_out(&mut self, slack: u64) -> bool {
         let mut candidates = Candidates::gather(self);
         let open = (0..self.view.nodes.len() as u32).filter(|node| self.view.nodes[*node as usize].state.takes());
@@ -347,10 +350,11 @@ impl<'v> Planner<'v> {
         }
     }
 
-    /// The flow that a node had best let go of, and to where. It is taken off its candidates.
+    /// Chooses the best flow to move off node `from`, and its target node. The flow is removed from the node's
+    /// candidates.
     fn relief(&self, from: u32, slack: u64, candidates: &mut Candidates) -> Option<(u32, u32)> {
         let heavy = self.layout.load(from);
-        // Most nodes have nothing to give, which is seen without sorting their flows.
+        // Most nodes have nothing to give up, and this check finds that out without sorting their flows.
         let widest = heavy.saturating_sub(self.layout.lightest(0).next()?.0);
         if widest < 2 || widest <= slack {
             return None;
@@ -374,7 +378,7 @@ impl<'v> Planner<'v> {
         Some((candidates.take(from, class, place), to))
     }
 
-    /// The heaviest flow up to that weight which the other node may have, by its place among the candidates.
+    /// Returns the index in `list` of the heaviest flow that weighs at most `most` and may move to node `to`.
     fn fitting(&self, list: &[Candidate], from: u32, to: u32, most: u64) -> Option<usize> {
         let end = list.partition_point(|(weight, ..)| *weight <= most);
         (0..end).rev().find(|place| {
@@ -415,8 +419,8 @@ impl<'v> Planner<'v> {
         plan
     }
 
-    /// Puts behind others what they make room for, so that no prefix gives away room that nobody was told
-    /// to leave. A flow on its way out does not count any more.
+    /// Orders the moves so that each comes after those that free capacity for it. No prefix of the plan then relies on
+    /// capacity that no earlier move frees. A flow stops counting against its node as soon as its move is listed.
     fn as_room_is_made(&self, moves: Vec<Move>) -> Vec<Move> {
         let mut loads = self.before.clone();
         let (mut ordered, mut waiting) = (Vec::with_capacity(moves.len()), moves);
@@ -429,7 +433,7 @@ impl<'v> Planner<'v> {
                 }
                 !fits
             });
-            // Those that trade places between full nodes wait for each other: no order would do.
+            // Flows that swap places between full nodes wait for each other, so no valid order exists.
             if waiting.is_empty() || waiting.len() == before {
                 ordered.append(&mut waiting);
                 return ordered;
@@ -437,7 +441,7 @@ impl<'v> Planner<'v> {
         }
     }
 
-    /// Says whether there is room for the flow where it goes, and if so, takes it there.
+    /// Applies a move to `loads` and returns true, if its target node has capacity for the flow.
     fn carry_out(&self, m: &Move, loads: &mut [u64]) -> bool {
         let node = |name: &NodeName| self.view.node(name).map(|node| node as usize);
         let flow = self.view.flows.binary_search_by(|flow| flow.id.cmp(&m.flow));
@@ -472,11 +476,12 @@ impl<'v> Planner<'v> {
     }
 }
 
-/// A candidate: its weight, whether moving it costs nothing (it has no home yet), how often
-/// it has moved, and which.
+/// A flow that could be moved: its weight, whether moving it is free (because it is not running anywhere yet), its
+/// epoch, and its index.
 type Candidate = (u64, bool, Reverse<u64>, Reverse<u32>);
 
-/// The flows that a node may let go of, by class and weight. Sorted only when the node first gives.
+/// The flows that each node could give up, by class and weight. A node's flows are only sorted when it first has to
+/// give one up.
 struct Candidates {
     unsorted: Vec<Vec<u32>>,
     sorted: BTreeMap<u32, BTreeMap<u32, Vec<Candidate>>>,
@@ -529,7 +534,7 @@ fn candidate(planner: &Planner<'_>, flow: u32) -> Candidate {
     (*weight, !planner.has_home(flow), Reverse(*epoch), Reverse(flow))
 }
 
-/// One line a human can read; the log and the transcripts print this.
+/// Formats the plan as a one-line summary for the log and the test transcripts.
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.moves.is_empty() && self.unplaced.is_empty() {
@@ -541,7 +546,7 @@ impl fmt::Display for Plan {
     }
 }
 
-/// One line a human can read; the log and the transcripts print this.
+/// Formats the move as one line for the log and the test transcripts.
 impl fmt::Display for Move {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.from {
@@ -551,7 +556,7 @@ impl fmt::Display for Move {
     }
 }
 
-/// One line a human can read; the log and the transcripts print this.
+/// Formats the flow and its reason as one line for the log and the test transcripts.
 impl fmt::Display for Unplaced {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.stays {

@@ -1,13 +1,13 @@
-//! What a cluster's operator may choose about placement.
+//! The placement settings that an operator can configure.
 
-/// Defaults suit everybody; nothing here can break a hard constraint.
+/// The placement policy. The defaults suit any cluster, and no setting can override a hard constraint.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Policy {
-    /// Move running flows to even out weight and spread. Without it only those move that must:
-    /// their node is draining or leaving, no longer fits, or a person asked.
+    /// Whether to move running flows to balance weight and spread. If false, a flow only moves when it must: its node
+    /// is draining, shutting down or no longer suitable, or an operator requested the move.
     pub rebalance: bool,
-    /// How much heavier than the emptiest node the fullest may be before weight is evened out.
-    /// Zero moves whatever brings the two nearer to each other.
+    /// The difference in weight between the fullest and the emptiest node that is tolerated without rebalancing. With
+    /// zero, any move that narrows the gap is made.
     pub slack: u64,
 }
 

@@ -1,24 +1,26 @@
-//! How good a node is for a flow.
+//! Ranks the nodes that could take a flow.
 
-/// Lower is better, field by field. Hard constraints are no part of it: a node that may not have the flow is never scored.
-/// [`Score::may_go_to`] and the early end of the layout's search rest on `group` coming before `load`.
+/// How well a node suits a flow. Scores compare field by field, and lower is better. Hard constraints are not included,
+/// because an ineligible node is never scored. [`Score::may_go_to`] and the early exit in the layout's search both rely
+/// on `group` coming before `load`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct Score {
-    /// How many flows of the same spread value it has.
+    /// The number of flows with the same spread value on the node.
     pub(crate) group: u32,
-    /// The weight it carries. Absolute, not in proportion to its capacity: capacity is a limit,
+    /// The total weight on the node. It is absolute rather than relative to capacity, because capacity is only a limit
     /// and most nodes have none.
     pub(crate) load: u64,
-    /// Last, so that equal nodes are chosen the same way everywhere. Nodes are in name order.
+    /// The node's index, which follows name order. It breaks ties the same way on every machine.
     pub(crate) node: u32,
 }
 
 impl Score {
-    /// True if a flow may leave its node for that one only to even out weight: what comes before weight must not suffer.
+    /// Returns true if a flow may move from this node to `other` just to balance weight. The move must not worsen any
+    /// criterion that ranks above weight.
     pub(crate) fn may_go_to(self, other: Score) -> bool {
-        // Named one by one, so that a new rule has to be decided here, too.
+        // Destructure every field, so that adding a criterion forces a decision here.
         let Score { group, load: _, node: _ } = self;
-        // A flow without a group counts none, not even itself.
+        // For a flow without a spread group both counts are 0, and the move is always allowed.
         other.group < group.max(1)
     }
 }

@@ -1,4 +1,4 @@
-//! Trades on made-up clusters.
+//! Tests of load-based swaps on synthetic clusters.
 
 use proptest::prelude::*;
 
@@ -23,7 +23,8 @@ fn node(number: usize, state: SlotState) -> NodeSlot {
     }
 }
 
-/// Flows by node and by what each wants of the processors; a node has one, and is as busy as that.
+/// Builds a cluster from the CPU demand of each flow on each node. Every node has one processor, and its load is the
+/// sum of its flows' demands.
 fn world(nodes: &[&[u64]]) -> (PlacementInput, Measured) {
     let mut input = PlacementInput { requires: vec![Default::default()], ..PlacementInput::default() };
     let mut measured = Measured::default();
@@ -45,7 +46,7 @@ fn said(input: &PlacementInput, measured: &Measured) -> Vec<String> {
     relieve(input, measured, &Policy::default()).iter().map(ToString::to_string).collect()
 }
 
-/// The cluster after these moves, measured anew: what a flow wants goes with it.
+/// Applies the moves and updates the measurements, moving each flow's CPU demand with it.
 fn carried_out(input: &mut PlacementInput, measured: &mut Measured, moves: &[Move]) {
     for m in moves {
         let flow = input.flows.binary_search_by(|flow| flow.id.cmp(&m.flow)).unwrap();
@@ -59,7 +60,7 @@ fn carried_out(input: &mut PlacementInput, measured: &mut Measured, moves: &[Mov
 #[test]
 fn a_busy_node_trades_a_busy_flow_for_a_quiet_one() {
     let (input, measured) = world(&[&[400, 300, 200], &[10, 20, 30]]);
-    assert_eq!(said(&input, &measured), ["f000: n0 -> n1 (trade, n0 was busy)", "f003: n1 -> n0 (trade, n0 was busy)"]);
+    assert_eq!(said(&input, &measured), ["f000: n0 -> n1 (swap, n0 was busy)", "f003: n1 -> n0 (swap, n0 was busy)"]);
 }
 
 #[test]
@@ -73,9 +74,9 @@ fn who_is_not_busy_or_finds_nobody_less_busy_trades_nothing() {
 #[test]
 fn one_flow_that_is_too_much_for_a_node_stays_and_its_neighbours_go() {
     let (input, measured) = world(&[&[900, 20, 15], &[0, 1, 2]]);
-    assert_eq!(said(&input, &measured), [""; 0], "two points are not worth it");
+    assert_eq!(said(&input, &measured), [""; 0], "a gain of 2 % is not worth a swap");
     let (input, measured) = world(&[&[900, 250, 80], &[0, 1, 2]]);
-    assert_eq!(said(&input, &measured)[0], "f001: n0 -> n1 (trade, n0 was busy)");
+    assert_eq!(said(&input, &measured)[0], "f001: n0 -> n1 (swap, n0 was busy)");
 }
 
 #[test]
@@ -89,12 +90,12 @@ fn as_long_as_one_node_does_not_say_how_busy_it_is_nothing_is_traded() {
 fn what_people_said_stands() {
     let (mut input, measured) = world(&[&[400, 300, 200], &[10, 20, 30]]);
     input.flows[0].location = Location::On { node: 0, asked: true };
-    assert_eq!(said(&input, &measured)[0], "f001: n0 -> n1 (trade, n0 was busy)", "f000 was asked to be there");
+    assert_eq!(said(&input, &measured)[0], "f001: n0 -> n1 (swap, n0 was busy)", "f000 is pinned to n0");
     input.flows[1].weight = 2;
     assert_eq!(
         said(&input, &measured)[0],
-        "f002: n0 -> n1 (trade, n0 was busy)",
-        "nobody on n1 weighs as much as f001"
+        "f002: n0 -> n1 (swap, n0 was busy)",
+        "no flow on n1 has the same weight as f001"
     );
     input.nodes[1].state = SlotState::Cordoned;
     assert_eq!(said(&input, &measured), [""; 0]);
@@ -104,7 +105,7 @@ fn what_people_said_stands() {
 fn a_node_without_room_for_one_more_trades_nothing() {
     let (mut input, measured) = world(&[&[400, 300, 200], &[10, 20, 30]]);
     input.nodes[1].capacity = Some(3);
-    assert_eq!(said(&input, &measured), [""; 0], "n1 would have four for a moment");
+    assert_eq!(said(&input, &measured), [""; 0], "n1 would briefly hold four flows");
     input.nodes[1].capacity = Some(4);
     assert_eq!(said(&input, &measured).len(), 2);
 }
@@ -119,20 +120,20 @@ fn equal_flows_are_not_traded_however_crowded_a_host_is() {
 #[test]
 fn a_node_that_has_helped_is_not_helped_in_the_same_round() {
     let (mut input, measured) = world(&[&[400; 4], &[100, 200, 250, 250], &[0; 4]]);
-    // The third could trade with the second only.
+    // The weights allow the third node to swap only with the second.
     [0, 1, 2, 3, 4].into_iter().for_each(|flow| input.flows[flow].weight = 2);
     input.flows[5].weight = 4;
     input.flows[8].weight = 5;
-    assert_eq!(said(&input, &measured), ["f003: n0 -> n1 (trade, n0 was busy)", "f004: n1 -> n0 (trade, n0 was busy)"]);
+    assert_eq!(said(&input, &measured), ["f003: n0 -> n1 (swap, n0 was busy)", "f004: n1 -> n0 (swap, n0 was busy)"]);
 }
 
 #[test]
 fn spread_stays_even_and_a_move_under_way_puts_trades_off() {
     let (mut input, measured) = world(&[&[400, 300, 200], &[10, 20, 30]]);
     (input.spreads, input.flows[0].spread, input.flows[5].spread) = (1, Some(0), Some(0));
-    assert_eq!(said(&input, &measured)[1], "f005: n1 -> n0 (trade, n0 was busy)");
+    assert_eq!(said(&input, &measured)[1], "f005: n1 -> n0 (swap, n0 was busy)");
     input.flows[5].location = Location::On { node: 1, asked: true };
-    assert_eq!(said(&input, &measured)[0], "f001: n0 -> n1 (trade, n0 was busy)");
+    assert_eq!(said(&input, &measured)[0], "f001: n0 -> n1 (swap, n0 was busy)");
     input.flows[5].location = Location::MovingTo(1);
     assert_eq!(said(&input, &measured), [""; 0]);
 }
@@ -150,32 +151,32 @@ fn many_loud_flows_go_one_by_one_and_a_newcomer_is_neither_traded_nor_blamed_on_
 fn a_helper_whose_trades_are_all_refused_does_not_hide_the_next() {
     let (mut input, measured) = world(&[&[45; 20], &[1; 20], &[2; 20]]);
     input.spreads = 20;
-    // Each loud flow has a sibling on n1 that must stay there.
+    // Each high-traffic flow shares its spread value with a flow that is pinned to n1.
     for n in 1..20 {
         (input.flows[n].spread, input.flows[20 + n].spread) = (Some(n as u32), Some(n as u32));
         input.flows[20 + n].location = Location::On { node: 1, asked: true };
     }
-    assert_eq!(said(&input, &measured), ["f019: n0 -> n2 (trade, n0 was busy)", "f040: n2 -> n0 (trade, n0 was busy)"]);
+    assert_eq!(said(&input, &measured), ["f019: n0 -> n2 (swap, n0 was busy)", "f040: n2 -> n0 (swap, n0 was busy)"]);
 }
 
 #[test]
 fn a_node_whose_trades_are_all_refused_leaves_the_next_busy_one_its_share_of_the_round() {
     let (mut input, measured) = world(&[&[45; 20], &[1; 20], &[2; 20], &[40; 20]]);
     input.spreads = 20;
-    // The loud flows of n0 have siblings on both helpers that must stay there.
+    // The high-traffic flows of n0 share their spread values with flows that are pinned to n1 and n2.
     for flow in (0..60).filter(|flow| flow % 20 > 0) {
         input.flows[flow].spread = Some(flow as u32 % 20);
         input.flows[flow].location = Location::On { node: flow as u32 / 20, asked: flow >= 20 };
     }
     let first = |plans| relieve_within(plans, &input, &measured, &Policy::default()).first().map(ToString::to_string);
-    assert_eq!(first(2 * TRIES).as_deref(), Some("f079: n3 -> n1 (trade, n3 was busy)"));
-    assert_eq!(first(TRIES), None, "the round is spent");
+    assert_eq!(first(2 * TRIES).as_deref(), Some("f079: n3 -> n1 (swap, n3 was busy)"));
+    assert_eq!(first(TRIES), None, "the planner budget is used up");
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(300) })]
 
-    /// It ends, the busiest only ever gets less busy, and the planner never has anything to do.
+    /// Swapping terminates, the highest load never increases, and the planner never has moves to make afterwards.
     #[test]
     fn trades_end_and_never_come_back(nodes in proptest::collection::vec(proptest::collection::vec(0u64..400, 4), 2..8)) {
         let (mut input, mut measured) = world(&nodes.iter().map(Vec::as_slice).collect::<Vec<_>>());

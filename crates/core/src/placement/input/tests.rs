@@ -15,7 +15,7 @@ use crate::{
     token::Holder,
 };
 
-/// Sessions of a node: the present one, and one that has ended.
+/// The ID of every node's current session. `ENDED` is the ID of an earlier one.
 const NOW: u64 = 20;
 const ENDED: u64 = 10;
 
@@ -64,7 +64,8 @@ fn any_flow() -> impl Strategy<Value = AnyFlow> {
 }
 
 prop_compose! {
-    /// Nodes 0 to 5 of which some are not there; flows that are held by some of them, or by an earlier life.
+    /// Generates nodes 0 to 5, some of which are absent, and flows that are assigned to their current or ended
+    /// sessions.
     fn any_cluster_state()(nodes in vec(any_node(), 6), flows in vec(any_flow(), 0..40)) -> ClusterState {
         let mut cluster_state = ClusterState::default();
         for (number, (there, runs_flows, leaving, cordon)) in nodes.into_iter().enumerate() {
@@ -115,7 +116,7 @@ proptest! {
             let held = cluster_state.assignments.get(&m.flow).map(|a| &a.value);
             let holder = held.filter(|a| a.is_out() && cluster_state.is_live(&a.node, a.session)).map(|a| &a.node);
             prop_assert_eq!(m.from.as_ref(), holder, "{}", m);
-            // What is on its way, or is being stopped, is left alone.
+            // A flow that is moving or stopping is never moved.
             prop_assert!(m.from.is_none() || held.is_some_and(|a| a.phase == Phase::Held), "{}", m);
         }
     }
@@ -127,12 +128,12 @@ proptest! {
             let held = cluster_state.assignments.get(id).map(|a| &a.value);
             let lives = held.is_some_and(|a| a.is_out() && cluster_state.is_live(&a.node, a.session));
             let told = plan.moves.iter().any(|m| m.flow == *id) || plan.unplaced.iter().any(|u| u.flow == *id);
-            prop_assert!(told || lives || flow.value.desired != Desired::Run, "{} is forgotten", id);
+            prop_assert!(told || lives || flow.value.desired != Desired::Run, "{} is missing from the plan", id);
         }
     }
 }
 
-/// The record holds what the flow was before its sink was changed, and is read whole or not at all.
+/// A flow's record includes its former documents, and a node must be able to read all of them.
 #[test]
 fn a_flow_whose_record_an_older_node_cannot_read_goes_to_a_later_one() {
     let mut cluster_state = ClusterState::default();
@@ -160,5 +161,5 @@ fn a_flow_whose_record_an_older_node_cannot_read_goes_to_a_later_one() {
     let moves = preview(&cluster_state, &Policy::default()).moves;
     let to = |id: &FlowId| moves.iter().find(|m| m.flow == *id).map(|m| m.to.clone());
     assert_eq!([skips, skipped].map(to), [Some(name(1)), Some(name(1))]);
-    assert_eq!(to(plain), Some(name(0)), "and evenly for the rest");
+    assert_eq!(to(plain), Some(name(0)), "the other flows balance the nodes");
 }

@@ -6,7 +6,7 @@ use crate::{
     release::Release,
 };
 
-// --- small worlds -----------------------------------------------------------------------------
+// --- helpers ----------------------------------------------------------------------------------
 
 fn node(number: usize) -> NodeSlot {
     NodeSlot {
@@ -42,19 +42,19 @@ fn planned(view: &PlacementInput) -> Plan {
     plan(view, &Policy::default())
 }
 
-/// The view once the plan has been carried out.
+/// Returns the view after the plan has been carried out.
 fn carried_out(view: &PlacementInput, plan: &Plan) -> PlacementInput {
     let mut after = view.clone();
     for m in &plan.moves {
         let flow = after.flows.iter_mut().find(|flow| flow.id == m.flow).unwrap();
         flow.location = Location::On { node: view.node(&m.to).unwrap(), asked: m.why == Why::Asked };
     }
-    // Granted or passed over: a request counts once.
+    // A move request is consumed whether or not it was honoured.
     after.flows.iter_mut().for_each(|flow| flow.requested = None);
     after
 }
 
-/// The weight in each node.
+/// Returns the total weight on each node.
 fn loads(view: &PlacementInput) -> Vec<u64> {
     let mut loads = vec![0; view.nodes.len()];
     for flow in &view.flows {
@@ -77,7 +77,7 @@ fn lines(plan: &Plan) -> Vec<String> {
     plan.moves.iter().map(ToString::to_string).chain(plan.unplaced.iter().map(ToString::to_string)).collect()
 }
 
-// --- claims, one by one -----------------------------------------------------------------------
+// --- examples ---------------------------------------------------------------------------------
 
 #[test]
 fn new_flows_spread_evenly() {
@@ -118,8 +118,8 @@ fn a_flow_goes_only_where_its_document_can_be_read() {
     let mut view = world(2, [Location::Nowhere(Why::New), on(0)]);
     view.requires.push(Require { release: Release(0, 2, 0), ..Require::default() });
     view.flows[0].require = 1;
-    let older =
-        "f000000: no place: its document needs release 0.2.0 or later, and the live nodes that would do run older ones";
+    let older = "f000000: no place: the flow's document needs release 0.2.0 or later, but all otherwise eligible \
+        nodes run an older release";
     assert_eq!(planned(&view).unplaced.iter().map(ToString::to_string).collect::<Vec<_>>(), [older]);
     view.nodes[0].release = Release(0, 2, 0);
     assert_eq!(lines(&planned(&view))[0], "f000000: -> n000 (new)");
@@ -146,8 +146,8 @@ fn what_does_not_fit_is_named_with_the_amount() {
     view.flows.iter_mut().zip([4, 3, 2]).for_each(|(flow, weight)| flow.weight = weight);
     assert_eq!(
         lines(&planned(&view)),
-        ["f000000: no place: its weight 4 is more than any node that would do has left of its capacity \
-          (2 would do; n001 has the most left: 3)"]
+        ["f000000: no place: no eligible node has enough free capacity for the flow's weight of 4 (eligible \
+            nodes: 2; most free capacity: 3, on n001)"]
     );
 }
 
@@ -158,7 +158,7 @@ fn a_closed_node_is_named_with_what_closes_it() {
     view.nodes[1].state = SlotState::Leaving;
     assert_eq!(
         lines(&planned(&view)),
-        ["f000000: no place: the nodes that would do take no flows: n000 is cordoned, n001 is leaving"]
+        ["f000000: no place: no eligible node is accepting flows: n000 is cordoned, n001 is leaving"]
     );
     let none = planned(&world(0, [Location::Nowhere(Why::New)]));
     assert!(lines(&none)[0].contains("no live node runs flows"));
@@ -179,7 +179,7 @@ fn the_last_node_keeps_its_flows_though_it_drains() {
     view.nodes[0].state = SlotState::Draining;
     assert_eq!(
         lines(&planned(&view)),
-        ["f000000: stays on n000: the nodes that would do take no flows: n000 is draining"]
+        ["f000000: stays on n000: no eligible node is accepting flows: n000 is draining"]
     );
 }
 
@@ -191,7 +191,7 @@ fn a_request_is_granted_and_not_undone() {
     assert_eq!(lines(&plan), ["f000000: n000 -> n001 (asked)", "f000001: n001 -> n000 (balance, n001 had more)"]);
     let after = carried_out(&view, &plan);
     assert_eq!(planned(&after).moves, []);
-    // Even where only asked flows are left: a person's word outweighs balance.
+    // An operator's request takes priority over balance, even if only pinned flows could be moved.
     let group_size = world(2, [Location::On { node: 1, asked: true }, Location::On { node: 1, asked: true }]);
     assert_eq!(planned(&group_size).moves, []);
 }
@@ -216,7 +216,7 @@ fn a_node_over_its_capacity_lets_go_of_as_little_as_will_do() {
 
 #[test]
 fn a_flow_is_given_only_when_there_is_room_for_it() {
-    // The new one weighs 3 and needs a label that only the full node has.
+    // The new flow weighs 3 and requires a label that only the full node has.
     let mut view = world(2, [Location::Nowhere(Why::New), on(0), on(0)]);
     view.nodes[0].labels = [("zone".into(), "eu".into())].into();
     view.nodes[0].capacity = Some(4);
@@ -264,7 +264,7 @@ fn carried_out_fast(view: &PlacementInput, plan: &Plan) -> PlacementInput {
     after
 }
 
-// --- claims about any world -------------------------------------------------------------------
+// --- properties -------------------------------------------------------------------------------
 
 const ZONES: [&str; 3] = ["eu", "us", "ap"];
 
@@ -307,7 +307,7 @@ prop_compose! {
             node.capacity = capacity;
             node.state = state;
         }
-        // Every other node is older, and who wants the last zone cannot be read there.
+        // Every other node runs an older release, which cannot read the flows that require the last zone.
         view.nodes.iter_mut().step_by(2).for_each(|node| node.release = Release(0, 2, 0));
         view.requires.extend((0..ZONES.len()).map(zone).map(labelled));
         view.requires[ZONES.len()].release = Release(0, 2, 0);
@@ -349,7 +349,7 @@ proptest! {
             view.nodes[to].capacity.is_none_or(|most| so_far[to] + weight <= most)
         };
         for (done, m) in plan.moves.iter().enumerate() {
-            // Flows that trade places between full nodes have no order that would do; they come last.
+            // Flows that swap places between full nodes have no valid order, so they come last.
             let stuck = !plan.moves[done..].iter().any(|m| fits(m, &so_far));
             prop_assert!(fits(m, &so_far) || stuck, "{m} before there is room");
             so_far[view.node(&m.to).unwrap() as usize] += weight_of(&view, m);
@@ -389,7 +389,7 @@ proptest! {
                 }
             };
             prop_assert!(is_so, "{}", unplaced);
-            // And it is where it is said to stay.
+            // The flow must really be on the node that the plan says it stays on.
             let stays = unplaced.stays.as_ref().map(|node| view.node(node).unwrap());
             let is_at = match flow.location {
                 Location::Nowhere(_) => None,
@@ -418,7 +418,7 @@ proptest! {
         let (before, after) = (loads(&view), loads(&carried_out(&view, &plan)));
         let squares = |loads: &[u64]| loads.iter().map(|load| load * load).sum::<u64>();
         prop_assert!(plan.moves.is_empty() || squares(&after) < squares(&before), "{before:?} {after:?}");
-        // No single flow could still move and bring the fullest and the emptiest nearer.
+        // No further move of a single flow could narrow the gap between the fullest and the emptiest node.
         let (fullest, emptiest) = (*after.iter().max().unwrap(), *after.iter().min().unwrap());
         let lightest_of_fullest = carried_out(&view, &plan).flows.into_iter().filter(|flow| {
             matches!(flow.location, Location::On { node, .. } if after[node as usize] == fullest)
@@ -445,7 +445,7 @@ proptest! {
                 ref place => place.clone(),
             };
         }
-        // Balance may want more; but nobody who need not move does, unless it is asked to even out.
+        // Rebalancing might move more flows, but with it disabled only the lost node's flows move.
         let plan = plan(&view, &Policy { rebalance: false, slack: 0 });
         prop_assert!(plan.moves.iter().all(|m| m.from.is_none()));
         prop_assert_eq!(plan.moves.len(), view.flows.iter().filter(|s| matches!(s.location, Location::Nowhere(_))).count());
@@ -500,7 +500,7 @@ proptest! {
         let view = world(nodes, at.iter().map(|at| at.map_or(Location::Nowhere(Why::New), |at| on(at % nodes as u32))));
         let plan = planned(&view);
         prop_assert!(differ(&loads(&carried_out(&view, &plan))) <= 1);
-        // Exactly as many move as are too many somewhere.
+        // The number of moves equals the total surplus on all nodes.
         let homed = plan.moves.iter().filter(|m| m.from.is_some()).count() as u64;
         prop_assert_eq!(homed, fewest_moves(&view));
     }
@@ -556,8 +556,8 @@ proptest! {
     }
 }
 
-/// Equal flows: once everybody has a home, the nodes with the most hold one more where the numbers
-/// do not divide. What stands above that has to go.
+/// Returns the minimum number of moves that balances flows of equal weight. Each node gets an equal share, the fullest
+/// nodes keep the remainder, and every flow above a node's share must move.
 fn fewest_moves(view: &PlacementInput) -> u64 {
     let (nodes, flows) = (view.nodes.len(), view.flows.len());
     let mut held = loads(view);
