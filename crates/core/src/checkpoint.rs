@@ -1,34 +1,36 @@
-//! The position of a flow whose sink has no table to keep it in.
+//! The resume position of a flow whose sink has no table to store it in.
 
 use serde::{Deserialize, Serialize};
 
 use crate::{grant::Grant, token::Token};
 
-/// How far a receiver has accepted a feed. It may lag, and is never ahead: so what is lost with a node is sent again.
+/// The position up to which a receiver has accepted a feed. A checkpoint may lag behind the receiver but is never ahead
+/// of it, so records in flight when a node fails are sent again.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Checkpoint {
-    /// Under which token.
+    /// The fencing token of the holder that wrote the checkpoint.
     pub token: Token,
-    /// The number of the batch.
+    /// The sequence number of the last accepted batch.
     pub seq: u64,
     /// See [`crate::record::Flow::origin`].
     pub origin: u64,
-    /// Where in the records the position stands.
+    /// Identifies the field of the records that the position is taken from.
     pub about: String,
-    /// Where the feed goes on.
+    /// The position at which the feed resumes.
     pub position: String,
 }
 
 impl Checkpoint {
-    /// True if it may replace that one.
+    /// Returns true if this checkpoint is newer than `other` and may therefore replace it.
     pub fn is_after(&self, other: &Checkpoint) -> bool {
         (self.token, self.seq) > (other.token, other.seq)
     }
 
-    /// Where a holder goes on; none if the flow is to begin anew.
+    /// Returns the position at which the holder of `grant` resumes, or `None` if the flow must start from the
+    /// beginning.
     ///
     /// # Errors
-    /// The token of a later holder.
+    /// Returns the checkpoint's fencing token if a later holder wrote the checkpoint.
     pub fn position_for(&self, grant: &Grant, about: &str) -> Result<Option<&str>, Token> {
         if self.token > grant.token {
             return Err(self.token);

@@ -1,5 +1,5 @@
-//! What the store's records say at one revision, as plain maps: the one state that the
-//! coordinator plans from and that the API answers from.
+//! A snapshot of the store's records at one revision, as plain maps. The coordinator plans from this state, and the API
+//! serves requests from it.
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
@@ -12,115 +12,118 @@ use crate::{
     record::{Assignment, ClusterRecord, Cordon, Flow, Node, SealingRecord, StopRecord},
 };
 
-/// A record with the revisions that made it.
+/// A record, with the revisions at which it was created and last modified.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Stored<T> {
     /// The record.
     pub value: T,
-    /// The revision that created its key (since it was last absent).
+    /// The revision at which the key was created. If the key was deleted and created again, this is the latest
+    /// creation.
     pub created: Revision,
-    /// The revision that last wrote it.
+    /// The revision at which the record was last written.
     pub modified: Revision,
 }
 
-/// Who holds the office of coordinator. The record is tied to the lease of that node's session.
+/// Identifies the current coordinator. The record is attached to the lease of that node's session.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CoordinatorRecord {
-    /// The node.
+    /// The coordinator's node.
     pub node: NodeName,
-    /// The session of it that was elected.
+    /// The session under which the node was elected.
     pub session: SessionId,
 }
 
-/// One record, as it now is; `None` means that it is gone.
+/// The current value of one record. `None` means that the record was deleted.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Fact {
-    /// What is wanted of a flow.
+    /// A flow's document and desired state.
     Flow(FlowId, Option<Stored<Arc<Flow>>>),
-    /// A node's life.
+    /// A node's session.
     Node(NodeName, Option<Stored<Arc<Node>>>),
-    /// What an operator said about a node.
+    /// A cordon or drain that an operator has set on a node.
     Cordon(NodeName, Option<Stored<Cordon>>),
-    /// Who has a flow.
+    /// The assignment of a flow to a node.
     Assignment(FlowId, Option<Stored<Arc<Assignment>>>),
-    /// How a flow ended.
+    /// The record that a flow has stopped.
     StopRecord(FlowId, Option<Stored<StopRecord>>),
-    /// Who is the coordinator.
+    /// The current coordinator.
     Office(Option<Stored<CoordinatorRecord>>),
-    /// The cluster's own facts.
+    /// The cluster's ID and lineage.
     Cluster(Option<Stored<ClusterRecord>>),
-    /// A list of feeds.
+    /// A catalog, which describes a list of feeds.
     Catalog(CatalogName, Option<Stored<Arc<Catalog>>>),
-    /// What its reader remembers.
+    /// The state that a catalog's reconciler persists.
     Sync(CatalogName, Option<Stored<CatalogSync>>),
-    /// The keys of sealed secrets.
+    /// The keys that encrypt sealed secrets.
     Sealing(Option<Stored<SealingRecord>>),
 }
 
 /// All records that placement, lifecycle and the API need.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct ClusterState {
-    /// What is wanted, by flow.
+    /// The document and desired state of each flow.
     pub flows: BTreeMap<FlowId, Stored<Arc<Flow>>>,
     /// The nodes that have a session.
     pub nodes: BTreeMap<NodeName, Stored<Arc<Node>>>,
-    /// What operators said, by node; the node may be away.
+    /// The cordons and drains that operators have set, by node. The node need not have a session.
     pub cordons: BTreeMap<NodeName, Stored<Cordon>>,
-    /// Who has what. Assignments outlive their flows.
+    /// The assignment of each flow. An assignment is kept after its flow is deleted.
     pub assignments: BTreeMap<FlowId, Stored<Arc<Assignment>>>,
-    /// Durable outcomes, by flow.
+    /// The stop record of each flow that has one.
     pub stop_records: BTreeMap<FlowId, Stored<StopRecord>>,
-    /// The coordinator.
+    /// The current coordinator, if there is one.
     pub office: Option<Stored<CoordinatorRecord>>,
-    /// The cluster's own facts.
+    /// The cluster's ID and lineage.
     pub cluster: Option<Stored<ClusterRecord>>,
-    /// The lists of feeds.
+    /// The catalogs, each of which describes a list of feeds.
     pub catalogs: BTreeMap<CatalogName, Stored<Arc<Catalog>>>,
-    /// What their reader remembers.
+    /// The persisted reconciler state of each catalog.
     pub syncs: BTreeMap<CatalogName, Stored<CatalogSync>>,
-    /// The keys of sealed secrets.
+    /// The keys that encrypt sealed secrets.
     pub sealing: Option<Stored<SealingRecord>>,
 }
 
 impl ClusterState {
-    /// The session that a node of that name has now.
+    /// Returns the current session of the named node.
     pub fn session(&self, node: &NodeName) -> Option<SessionId> {
         self.nodes.get(node).map(Stored::session)
     }
 
-    /// True while that very life of the node is in the store.
+    /// Returns true if `session` is the node's current session in the store.
     pub fn is_live(&self, node: &NodeName, session: SessionId) -> bool {
         self.session(node) == Some(session)
     }
 
-    /// The live nodes, each with its software's version.
+    /// Returns the live nodes, each with its software version.
     pub fn versions(&self) -> impl Iterator<Item = (&NodeName, &str)> {
         self.nodes.iter().map(|(name, node)| (name, node.value.version.as_str()))
     }
 
-    /// True while the servers agree that the process of that very life is gone, and its lease still runs.
+    /// Returns true if the servers agree that the process behind this session has died, but its lease has not expired
+    /// yet.
     pub fn is_suspected(&self, node: &NodeName, session: SessionId) -> bool {
         self.incarnation(node, session).is_some_and(|node| node.value.suspected)
     }
 
-    /// True while that node has the coordinator's office.
+    /// Returns true if the node is the coordinator.
     pub fn has_office(&self, node: &NodeName) -> bool {
         self.office.as_ref().is_some_and(|office| office.value.node == *node)
     }
 
-    /// The record of that very life of the node, while it is in the store.
+    /// Returns the node's record, if `session` is still its current session.
     pub fn incarnation(&self, node: &NodeName, session: SessionId) -> Option<&Stored<Arc<Node>>> {
         self.nodes.get(node).filter(|node| node.session() == session)
     }
 
-    /// The catalog that a flow belongs to, while that very catalog is there.
+    /// Returns the catalog that owns a flow, if that catalog still exists. A catalog that was recreated under the same
+    /// name does not count.
     pub fn owner_of<'f>(&self, flow: &'f Flow) -> Option<&'f Owner> {
         flow.owner
             .as_ref()
             .filter(|owner| self.catalogs.get(&owner.catalog).is_some_and(|it| it.created == owner.created))
     }
 
-    /// What an operator said about the node.
+    /// Returns the cordon or drain that an operator has set on the node.
     pub fn cordon(&self, node: &NodeName) -> Option<Cordon> {
         self.cordons.get(node).map(|cordon| cordon.value)
     }
@@ -160,14 +163,14 @@ impl Stored<Arc<Node>> {
 }
 
 impl Stored<Arc<Catalog>> {
-    /// What its flows carry.
+    /// Returns the owner reference that is stored in this catalog's flows.
     pub fn owner(&self) -> Owner {
         Owner { catalog: self.value.document.catalog.clone(), created: self.created }
     }
 }
 
 impl<T> Stored<T> {
-    /// A record that was created and last written at the same revision.
+    /// Wraps a record that was created at revision `at` and has not been modified since.
     pub fn fresh(value: T, at: Revision) -> Stored<T> {
         Stored { value, created: at, modified: at }
     }

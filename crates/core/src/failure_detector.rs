@@ -1,13 +1,14 @@
-//! A dead process is not waited for: a server that finds one incarnation of a node gone reports that to all others.
+//! Detects dead processes without waiting for their leases to expire. A server that finds a node's process dead reports
+//! that to all other servers.
 //!
-//! When a process dies, its kernel closes its connections and refuses new ones, at once and by itself. A node that
-//! is frozen, slow, paused or cut off does neither: its kernel goes on taking connections, or says nothing. So a
-//! server *finds* a node gone when its connection was closed and its host, which took one before, refuses another.
-//! Nothing here measures how long a node takes: load cannot make it seem dead.
+//! When a process dies, its kernel immediately closes its connections and refuses new ones. Neither happens for a node
+//! that is frozen, slow, paused or partitioned: its kernel keeps accepting connections, or does not respond at all. A
+//! server therefore *finds* a node dead when the node's connection was closed and its host, which accepted a connection
+//! before, refuses a new one. Response times are never measured, so load cannot make a node appear dead.
 //!
-//! What stands between two hosts may close and refuse in another one's name. So every server counts the findings for
-//! itself, one that still reaches the node outvotes them, and the result is no more than a *suspicion*: it
-//! moves what a fence protects, and ends no session.
+//! A proxy or firewall between two hosts can also close and refuse connections. For that reason every server counts the
+//! findings itself, a single server that still reaches the node overrules them, and the result is only a *suspicion*. A
+//! suspicion moves the flows that a fence protects, but never ends a session.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -23,95 +24,98 @@ use crate::{
     token::Holder,
 };
 
-/// What is not settled is done again this often: a message may be lost, and a store without a leader writes nothing.
+/// Interval at which unfinished steps are repeated, because a message may be lost and a store without a leader accepts
+/// no writes.
 pub const AGAIN: Duration = Duration::from_millis(250);
-/// Whose address has not taken a connection yet is dialed this often while it speaks, ...
+/// Interval between dials to a connected node whose own address has not accepted a connection yet.
 const STRANGER: Duration = Duration::from_secs(5);
-/// ... and this often who has ceased to speak and whom nobody finds gone.
+/// Interval between dials to a node that has disconnected but that no server has found dead.
 const SELDOM: Duration = Duration::from_secs(1);
-/// A finding counts for so long; who still finds it says so again.
+/// How long a finding stays valid. A server that still finds the node dead repeats its report.
 const FRESH: Duration = Duration::from_secs(2);
-/// So long each finder waits for the one before it to write down what all have found.
+/// Delay between successive servers' attempts to write a suspicion, so that they do not all write it at once.
 const NEXT: Duration = Duration::from_millis(50);
 
-/// A node under one session.
+/// A node together with one of its sessions.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct Incarnation {
-    /// Whose.
+    /// The node's name.
     pub node: NodeName,
-    /// Which of them.
+    /// The node's session.
     pub session: SessionId,
 }
 
-/// A server's finding, as it tells it to the others.
+/// The message in which a server reports to the other servers that it has found a node dead.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FailureReport {
-    /// Whose connection was closed, and whose host refuses another one.
+    /// The node whose connection was closed and whose host refuses new connections.
     pub gone: Incarnation,
-    /// The server that finds it so.
+    /// The reporting server.
+    #[serde(rename = "says")]
     pub says: NodeName,
 }
 
-/// What the shell is asked to do.
+/// An action that the runtime must perform for the failure detector.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Effect {
-    /// Open a connection to it, and say by [`FailureDetector::dialed`] how that went.
+    /// Open a connection to the node, and pass the result to [`FailureDetector::dialed`].
     Dial(Incarnation),
-    /// Tell every other server.
+    /// Send this report to every other server.
     Tell(FailureReport),
-    /// Enough servers agree: write down the suspicion after that long, if nobody has done so before. If it led
-    /// the store, another one has to.
+    /// Enough servers agree that the node is dead. Write the suspicion after this delay, unless another server has
+    /// already done so. If the node was the store's leader, a new leader must be elected.
     Suspect(Incarnation, Duration),
-    /// Write down that it is no longer suspected: it speaks.
+    /// Clear the node's suspicion in the store, because the node is responding.
     TakeBack(Incarnation),
 }
 
-/// How a node's host answered a server that dialed it.
+/// The result of a server's attempt to connect to a node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Dialed {
-    /// It took the connection.
+    /// The host accepted the connection.
     Taken,
-    /// It said itself that nobody listens there.
+    /// The host actively refused the connection, so no process is listening on that port.
     Refused,
-    /// Nothing was heard, or something else.
+    /// The attempt timed out or failed with another error.
     Silent,
 }
 
-/// One server's part in finding dead processes.
+/// The failure detector of one server.
 #[derive(Debug)]
 pub struct FailureDetector {
     me: NodeName,
-    /// This process, and no former incarnation of its node.
+    /// Identifies this process, as opposed to an earlier process of the same node.
     holder: Holder,
-    /// Who speaks on which connection.
+    /// The node at the other end of each open connection, by connection ID.
     lines: HashMap<u64, Incarnation>,
-    /// Who speaks, and whose address has taken no connection yet; when it was last tried.
+    /// Connected nodes whose own address has not accepted a connection yet, with the time of the last attempt.
     strangers: BTreeMap<Incarnation, Option<Moment>>,
-    /// Whose host has taken a connection in that session. An address that never did, because it is wrong or walled off,
-    /// says nothing by refusing.
+    /// The nodes whose address has accepted a connection, with the session in which it did. A refusal from any other
+    /// address proves nothing, because that address may be wrong or firewalled.
     open: BTreeMap<NodeName, SessionId>,
     cases: BTreeMap<Incarnation, Suspect>,
 }
 
-/// An incarnation that a server takes for gone.
+/// The evidence that one incarnation of a node is dead.
 #[derive(Debug, Default)]
 struct Suspect {
-    /// Its connection to this server was closed, and it has not spoken since.
+    /// Whether the node's connection to this server was closed, with no message from the node since.
     doubted: bool,
-    /// Who finds it gone, and when they last said so.
+    /// The servers that have found the node dead, with the time of each one's latest report.
     findings: BTreeMap<NodeName, Moment>,
     dialed: Option<Moment>,
     passed: Option<Moment>,
 }
 
 impl FailureDetector {
-    /// The part of that server, which has heard nobody yet.
+    /// Creates the detector for server `me`, with no known connections.
     pub fn new(me: NodeName, holder: Holder) -> FailureDetector {
         let (lines, strangers, open, cases) = Default::default();
         FailureDetector { me, holder, lines, strangers, open, cases }
     }
 
-    /// A node speaks on a connection, so it lives. `line` names the connection, and never two of them.
+    /// Records a message from a node, which proves that the node is alive. `connection` must uniquely identify the
+    /// connection on which the message arrived.
     pub fn heard(&mut self, line: u64, incarnation: Incarnation, cluster_state: &ClusterState) -> Option<Effect> {
         if let Some(case) = self.cases.get_mut(&incarnation) {
             case.doubted = false;
@@ -126,7 +130,7 @@ impl FailureDetector {
         cluster_state.is_suspected(&incarnation.node, incarnation.session).then_some(Effect::TakeBack(incarnation))
     }
 
-    /// A connection was closed by the other side, or by its kernel.
+    /// Records that a connection was closed by the peer or by the peer's kernel.
     pub fn closed(&mut self, line: u64) {
         if let Some(incarnation) = self.lines.remove(&line) {
             self.strangers.remove(&incarnation);
@@ -134,7 +138,7 @@ impl FailureDetector {
         }
     }
 
-    /// What came of [`Effect::Dial`].
+    /// Records the result of an [`Effect::Dial`].
     pub fn dialed(&mut self, now: Moment, gone: Incarnation, how: Dialed) -> Option<Effect> {
         if how == Dialed::Taken {
             self.open.insert(gone.node.clone(), gone.session);
@@ -151,21 +155,22 @@ impl FailureDetector {
         Some(Effect::Tell(FailureReport { gone, says: self.me.clone() }))
     }
 
-    /// Another server's finding.
+    /// Records a report from another server.
     pub fn told(&mut self, now: Moment, FailureReport { gone, says }: FailureReport) {
         self.cases.entry(gone).or_default().findings.insert(says, now);
     }
 
-    /// True while there is something to do again.
+    /// Returns true if the detector has unfinished work and needs to be polled.
     pub fn is_busy(&self) -> bool {
         !self.cases.is_empty() || self.strangers.values().any(Option::is_none)
     }
 
-    /// What is due; to be asked after whatever was heard, and every so often while [busy](FailureDetector::is_busy).
+    /// Returns the effects that are due. Call this after every event, and periodically while the detector is
+    /// [busy](FailureDetector::is_busy).
     pub fn due(&mut self, now: Moment, cluster_state: &ClusterState) -> Vec<Effect> {
         let is_due = |last: Option<Moment>, every| last.is_none_or(|last| now.since(last) >= every);
         let mut effects = Vec::new();
-        // There may be nobody else to hear that this server lives.
+        // Clear our own suspicion, because there may be no other server to notice that we are alive.
         if let Some(mine) = cluster_state.nodes.get(&self.me)
             && mine.value.suspected
             && mine.value.holder == self.holder
@@ -189,14 +194,15 @@ impl FailureDetector {
             self.cases.keys().filter(|incarnation| self.passes(incarnation, cluster_state)).cloned().collect();
         let heard: BTreeSet<&Incarnation> = self.lines.values().collect();
         for (incarnation, case) in &mut self.cases {
-            // A former incarnation of this very node cannot be dialed: its address is ours.
+            // An earlier incarnation of this node is never dialled, because its address is now ours.
             let every = if case.findings.is_empty() { SELDOM } else { AGAIN };
             if !heard.contains(incarnation) && incarnation.node != self.me && is_due(case.dialed, every) {
                 case.dialed = Some(now);
                 effects.push(Effect::Dial(incarnation.clone()));
             }
             let rank = case.findings.keys().position(|name| *name == self.me);
-            // It may have won the office just before it died, when it was suspected already.
+            // A node that was already suspected may have become coordinator just before it died. The suspicion must
+            // then be written again to remove its leadership.
             let is_said = cluster_state.is_suspected(&incarnation.node, incarnation.session)
                 && !cluster_state.has_office(&incarnation.node);
             if let Some(rank) = rank.filter(|_| !is_said && is_due(case.passed, AGAIN) && passed.contains(incarnation))
@@ -208,7 +214,8 @@ impl FailureDetector {
         effects
     }
 
-    /// True if at least half of the servers find it so, and all that are not found gone by as many themselves.
+    /// Returns true if the servers agree that the node is dead. At least half of them must have reported it, and every
+    /// server that has not must itself have been reported dead by at least half.
     fn passes(&self, gone: &Incarnation, cluster_state: &ClusterState) -> bool {
         let servers: Vec<Incarnation> = cluster_state
             .nodes

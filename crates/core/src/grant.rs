@@ -1,4 +1,5 @@
-//! The right to run a flow, and the right to write, borrowed from it.
+//! A [`Grant`] is the right to run a flow. A [`Permit`], borrowed from a grant, is the right to write to the flow's
+//! sink.
 
 use std::sync::{
     Arc,
@@ -12,65 +13,63 @@ use crate::{
     token::{Holder, Token},
 };
 
-/// Until when the holder's session is known to be valid. One per session, shared by all its
-/// grants; the node's shell moves it forward with each acknowledged renewal and to zero when the
-/// session is lost.
+/// The time until which the holder's session is known to be valid. All grants of a session share one value. The node's
+/// runtime extends it after each acknowledged renewal, and sets it to zero when the session is lost.
 #[derive(Clone, Debug, Default)]
 pub struct Validity(Arc<AtomicU64>);
 
 impl Validity {
-    /// Valid until `until`.
+    /// Creates a validity that ends at `until`.
     pub fn until(until: Moment) -> Validity {
         Validity(Arc::new(AtomicU64::new(until.0)))
     }
 
-    /// Moves the end; never called with a moment that was not proved by an acknowledged renewal.
+    /// Sets the end of the validity. It must never be extended beyond what an acknowledged renewal guarantees.
     pub fn set(&self, until: Moment) {
         self.0.store(until.0, Ordering::Release);
     }
 
-    /// The end as known now.
+    /// Returns the current end of the validity.
     pub fn get(&self) -> Moment {
         Moment(self.0.load(Ordering::Acquire))
     }
 
-    /// True if both are of one session: they move together.
+    /// Returns true if both values belong to the same session, and therefore change together.
     pub fn is_shared_with(&self, other: &Validity) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 }
 
-/// The right to run one flow, as a node holds it.
+/// A node's right to run one flow.
 #[derive(Clone, Debug)]
 pub struct Grant {
-    /// Which flow.
+    /// The flow that may be run.
     pub flow: FlowId,
-    /// Under which token.
+    /// The fencing token under which the flow runs.
     pub token: Token,
-    /// Which process.
+    /// The process that holds the grant.
     pub holder: Holder,
     /// See [`crate::record::Flow::origin`].
     pub origin: u64,
-    /// Whether writing needs a live session, or the fence alone decides.
+    /// Determines whether a write needs a live session, or is protected by the fence alone.
     pub on_lease_loss: OnLeaseLoss,
     /// The session's validity.
     pub validity: Validity,
 }
 
-/// Proof that the grant may be used for a write. A strict flow's permit ends with the session's
-/// validity, and a write under it is cut off there; a fenced flow's permit has no end of its own
-/// because the sink itself decides.
+/// Proof that a grant may be used for a write. A strict flow's permit expires with the session's validity, and a write
+/// in progress is aborted at that point. A fenced flow's permit never expires, because the sink rejects stale writes.
 #[derive(Clone, Copy, Debug)]
 pub struct Permit<'g> {
-    /// The grant it was lent by.
+    /// The grant that issued this permit.
     pub grant: &'g Grant,
-    /// What the write must not outlive; none if the sink's fence decides. It is read anew at each
-    /// check, because the session may be renewed, or lost, while the write is under way.
+    /// The deadline for the write, or `None` if the sink's fence protects it. The deadline is read again at each check,
+    /// because the session may be renewed or lost during the write.
     pub until: Option<&'g Validity>,
 }
 
 impl Grant {
-    /// Lends a permit, unless the flow is strict and the session's validity has ended.
+    /// Returns a permit, unless the flow is strict and the session's validity has ended.
     pub fn permit(&self, now: Moment) -> Option<Permit<'_>> {
         match self.on_lease_loss {
             OnLeaseLoss::RideThrough => Some(Permit { grant: self, until: None }),

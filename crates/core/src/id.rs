@@ -1,4 +1,4 @@
-//! Names that people choose, and which life of them is meant.
+//! Validated names of flows, nodes, catalogs and services, and the numbers that identify sessions and revisions.
 
 use std::{fmt, str::FromStr, sync::Arc};
 
@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 #[serde(try_from = "String", into = "String")]
 pub struct FlowId(Arc<str>);
 
-/// The name of a node: `[a-z0-9][a-z0-9._-]{0,62}`. Cheap to clone. A restarted process keeps
-/// its name; its [`SessionId`] tells the lives apart.
+/// The name of a node: `[a-z0-9][a-z0-9._-]{0,62}`. Cheap to clone. A restarted process keeps its name, but gets a new
+/// [`SessionId`].
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct NodeName(Arc<str>);
@@ -25,23 +25,23 @@ pub struct CatalogName(Arc<str>);
 #[serde(try_from = "String", into = "String")]
 pub struct ServiceName(Arc<str>);
 
-/// One life of a node under one store lease: the revision that created its node record, so later
-/// sessions always compare greater.
+/// Identifies one session of a node, which lasts as long as one store lease. The value is the revision that created the
+/// node's record, so later sessions always compare greater.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct SessionId(pub u64);
 
-/// The store's number of a commit, as the machines see it.
+/// The number that the store assigns to a commit, in the form that the state machines use.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Revision(pub u64);
 
-/// A name that breaks the rule for its kind. Nothing was changed.
+/// The error returned for a name that is not valid for its kind.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BadName {
-    /// What kind of name was wanted, such as `flow id`.
+    /// The kind of name that was expected, such as `flow ID`.
     pub kind: &'static str,
-    /// The name as given.
+    /// The rejected name.
     pub given: String,
     /// The longest allowed length in bytes.
     pub longest: usize,
@@ -51,7 +51,8 @@ impl fmt::Display for BadName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{:?} is not a {}: it must start with a-z or 0-9, go on with a-z, 0-9, '.', '_' or '-', and have 1 to {} characters",
+            "{:?} is not a valid {}: it must start with a-z or 0-9, contain only a-z, 0-9, '.', '_' or '-', \
+             and be 1 to {} characters long",
             self.given, self.kind, self.longest
         )
     }
@@ -71,12 +72,12 @@ fn checked(kind: &'static str, longest: usize, given: &str) -> Result<Arc<str>, 
 macro_rules! name {
     ($name:ident, $kind:literal, $longest:literal) => {
         impl $name {
-            /// Checks a name against the rule of its kind.
+            /// Validates `given` and returns it as a name of this kind.
             pub fn new(given: &str) -> Result<Self, BadName> {
                 checked($kind, $longest, given).map(Self)
             }
 
-            /// The name as text.
+            /// Returns the name as a string slice.
             pub fn as_str(&self) -> &str {
                 &self.0
             }
@@ -116,7 +117,7 @@ macro_rules! name {
     };
 }
 
-name!(FlowId, "flow id", 128);
+name!(FlowId, "flow ID", 128);
 name!(NodeName, "node name", 63);
 name!(ServiceName, "service name", 128);
 name!(CatalogName, "catalog name", 63);

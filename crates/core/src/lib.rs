@@ -1,19 +1,20 @@
-//! The thinking of Tenure. Nothing here waits, asks the time, opens a socket or rolls dice of its
-//! own: time and dice are arguments, effects are values, and the shell that drives a machine performs them.
+//! Tenure's decision logic, free of I/O. Nothing in this crate blocks, reads the clock, opens a socket or draws its own
+//! random numbers. The time and the RNG are passed in as arguments, and effects are returned as values for the runtime
+//! to perform.
 //!
-//! Read in this order:
+//! Suggested reading order:
 //!
-//! 1. [`id`], [`token`], [`moment`]: the words everything else is made of.
-//! 2. [`flow`]: what a person asked for, how it is doing, how it ends and what happens then.
-//! 3. [`record`]: the facts that the store keeps; [`release`]: who can read them.
-//! 4. [`session`], [`grant`]: may I still act, and the right to write.
-//! 5. [`placement`]: which node runs what, and why; [`fitness`]: whether a node is to blame for failing flows.
-//! 6. [`node`], [`coordinator`]: the two machines.
-//! 7. [`failure_detector`]: how servers agree that a process is gone.
-//! 8. [`upstream`]: how fast connections to one host are opened.
-//! 9. [`catalog`]: how flows follow a list of feeds.
-//! 10. [`director`]: where services and flows are, without a store.
-//! 11. [`transfer`]: flows that a dataspace's control plane starts and ends.
+//! 1. [`id`], [`token`], [`moment`]: the basic types that everything else uses.
+//! 2. [`flow`]: flow documents, flow states, and what happens when a pipeline exits.
+//! 3. [`record`]: the records in the store; [`release`]: which releases can read them.
+//! 4. [`session`], [`grant`]: whether a node may still act, and its right to write.
+//! 5. [`placement`]: which node runs each flow, and why; [`fitness`]: whether a node is to blame for failing flows.
+//! 6. [`node`], [`coordinator`]: the two main state machines.
+//! 7. [`failure_detector`]: how servers agree that a process has died.
+//! 8. [`upstream`]: rate limits on connections to one host.
+//! 9. [`catalog`]: how flows are kept in sync with a list of feeds.
+//! 10. [`director`]: how services and flows are located without a store.
+//! 11. [`transfer`]: flows that a dataspace's control plane starts and stops.
 
 pub mod catalog;
 pub mod checkpoint;

@@ -1,17 +1,19 @@
-//! What a flow's records say when they are read together, as one value. The planner's view and the
-//! coordinator's decisions both start from it, so that they cannot disagree.
+//! Combines a flow's records into a single [`Lifecycle`] value. Both the planner's input and the coordinator's
+//! decisions are derived from it, so they cannot disagree.
+//!
+//! In this table, the rows are the desired state and the columns are the state of the assignment.
 //!
 //! ```text
-//!                          none        released      session gone    live: held     leaving   stopping   close
-//!  run                     Homeless    Homeless      Homeless        Running        Moving    ToKeep     Homeless
-//!  stop, no verdict yet    ToClose     ToClose       ToClose         ToStop         ToStop    Halting    Closing
-//!   and no fence in sink   ToJudge     ToJudge       ToJudge         ToStop         ToStop    Halting    Closing
-//!  stop, verdict counts    Stopped, or ToForget when it was asked to be forgotten
+//!                        none          released      session gone  live: held  leaving  stopping  close
+//!  run                   Unassigned    Unassigned    Unassigned    Running     Moving   ToKeep    Unassigned
+//!  stop, no stop record  ToClose       ToClose       ToClose       ToStop      ToStop   Halting   Closing
+//!   and sink unfenced    ToRecordStop  ToRecordStop  ToRecordStop  ToStop      ToStop   Halting   Closing
+//!  stop, stop recorded   Stopped, or ToForget if the flow is to be deleted
 //! ```
 //!
-//! Where the sink can fence, only a raised fence proves a stop: a holder that was frozen, or that
-//! let go without an answer from its sink, may still have a commit under way there. A verdict under
-//! the same owner as the released assignment says that the fence was raised.
+//! If the sink has a fence, only raising the fence proves a stop. A holder that was frozen, or that released the flow
+//! without a response from its sink, may still have a commit in flight. A stop record with the same owner as the
+//! released assignment shows that the fence was raised.
 
 use std::sync::Arc;
 
@@ -28,86 +30,88 @@ use crate::{
 /// The records of one flow.
 #[derive(Clone, Copy, Debug)]
 pub struct Records<'p> {
-    /// Its name.
+    /// The flow's ID.
     pub id: &'p FlowId,
-    /// What is wanted.
+    /// The flow's document and desired state.
     pub flow: &'p Stored<Arc<Flow>>,
-    /// Who has it.
+    /// The flow's assignment, if it was ever assigned.
     pub assignment: Option<&'p Stored<Arc<Assignment>>>,
-    /// How it ended.
+    /// The record of the flow's last stop.
     pub verdict: Option<&'p Stored<StopRecord>>,
 }
 
-/// What they say together. "Live" means: the assignment's session is in the store.
+/// The state of a flow as derived from all of its records. A node is "live" if the assignment's session still exists in
+/// the store.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Lifecycle {
-    /// It should run and nobody has it.
+    /// The flow should run, but no node holds it.
     Homeless {
-        /// Why not.
+        /// The reason why the flow needs a node.
         why: Why,
-        /// The life of a node that must be over before it is given away.
+        /// A session that must have ended before the flow is assigned.
         after: Option<(NodeName, SessionId)>,
     },
-    /// A live node has it. `stale`: the flow record is newer than what was carried out.
+    /// A live node holds the flow.
     Running {
         /// The holder.
         node: NodeName,
-        /// See above.
+        /// Whether the flow record has changed since it was last sent to the holder.
         stale: bool,
     },
-    /// A live node is to hand it over.
+    /// A live node has been ordered to hand the flow over.
     Moving {
         /// The holder.
         from: NodeName,
         /// The next holder.
         to: NodeName,
-        /// True if the session that was meant of it is still there.
+        /// Whether the next holder's intended session still exists.
         to_live: bool,
-        /// Why it moves.
+        /// The reason for the move.
         why: Why,
     },
-    /// A live node is stopping it, and must be told that it is to run there after all.
+    /// A live node is stopping the flow, but the flow should run again, so the stop must be cancelled.
     ToKeep {
-        /// The node.
+        /// The holder.
         node: NodeName,
     },
-    /// A live node has it and must be told to stop.
+    /// A live node holds the flow and must be ordered to stop it.
     ToStop,
-    /// A live node was told to stop and has not confirmed it.
+    /// A live node has been ordered to stop the flow and has not confirmed the stop yet.
     Halting {
-        /// The stop is asked for in other words than it was told.
+        /// Whether the flow record has changed since the stop was ordered.
         stale: bool,
     },
-    /// A live node is raising its fence.
+    /// A live node is raising the flow's fence, without running the flow.
     Closing {
-        /// The stop is asked for in other words than it was told.
+        /// Whether the flow record has changed since the node was ordered to raise the fence.
         stale: bool,
     },
-    /// Nobody has it any more, and its fence has still to be raised.
+    /// No node holds the flow any more, but its fence must still be raised.
     ToClose {
-        /// The life of a node that must be over for that; none if its holder has let it go.
+        /// A session that must have ended first, or `None` if there is no need to wait, as when the holder released the
+        /// flow.
         after: Option<(NodeName, SessionId)>,
     },
-    /// Nothing of it can run any more; that only has to be written down.
+    /// The flow can no longer be running anywhere. Only the stop record remains to be written.
     ToJudge {
-        /// What is true.
+        /// The outcome to record.
         outcome: Outcome,
-        /// The life of a node that must be over for that.
+        /// A session that must have ended before the stop is recorded.
         after: Option<(NodeName, SessionId)>,
     },
-    /// It has stopped and was asked to be forgotten.
+    /// The flow has terminated and its deletion was requested.
     ToForget,
-    /// It has stopped.
+    /// The flow has stopped, and the stop is recorded.
     Stopped,
 }
 
 impl<'p> Records<'p> {
-    /// All flows of a cluster state.
+    /// Returns the records of every flow in the cluster state.
     pub fn all(cluster_state: &'p ClusterState) -> impl Iterator<Item = Records<'p>> {
         cluster_state.flows.iter().map(|(id, flow)| Records::of(cluster_state, id, flow))
     }
 
-    /// One flow of a cluster state.
+    /// Returns the records of one flow, if it exists.
     pub fn find(cluster_state: &'p ClusterState, id: &FlowId) -> Option<Records<'p>> {
         cluster_state.flows.get_key_value(id).map(|(id, flow)| Records::of(cluster_state, id, flow))
     }
@@ -117,7 +121,7 @@ impl<'p> Records<'p> {
         Records { id, flow, assignment, verdict }
     }
 
-    /// Reads them together; `cluster_state` says which sessions are there.
+    /// Derives the flow's lifecycle state. `cluster_state` is used to look up which sessions are live.
     pub fn lifecycle(&self, cluster_state: &ClusterState) -> Lifecycle {
         match self.flow.value.desired.outcome() {
             None => self.wants_to_run(cluster_state),
@@ -125,58 +129,58 @@ impl<'p> Records<'p> {
         }
     }
 
-    /// True if the flow stops itself when its session is doubtful, and promises to have no second
-    /// reader: then nobody else may have it while its holder's session lives. A holder that has not
-    /// heard of the document's last change keeps the promise of the former one.
+    /// Returns true if the flow is strict: it stops itself when its session is unconfirmed, and guarantees that there
+    /// is no second reader. No other node may then run it while the holder's session is live. Former documents count
+    /// too, because the holder may not have seen the latest change.
     pub fn stops_on_lease_loss(&self) -> bool {
         self.documents().any(stops_on_lease_loss)
     }
 
-    /// True if each sink that a holder may be writing to refuses a write that comes after the fence was
-    /// raised: then its session need not be over before somebody else has the flow.
+    /// Returns true if every sink that a holder may be writing to rejects writes once its fence is raised. The flow can
+    /// then be reassigned before the holder's session has ended.
     pub fn can_be_fenced(&self) -> bool {
         self.documents().all(has_fence)
     }
 
-    /// True if there is a fence to be raised. Then nothing less proves a stop; without any, the end of
-    /// the holder's session has to be enough.
+    /// Returns true if any sink that a holder may be writing to has a fence. If so, only raising the fence proves a
+    /// stop. If not, the end of the holder's session has to suffice.
     fn has_a_fence(&self) -> bool {
         self.documents().any(has_fence)
     }
 
-    /// True if its holder has found that the flow fails because of that node.
+    /// Returns true if the holder has found that the flow fails because of a problem on the holder's own node.
     pub fn is_given_back(&self, cluster_state: &ClusterState) -> bool {
         let holder = self.assignment.and_then(|holder| cluster_state.nodes.get(&holder.value.node));
         let self_check = holder.and_then(|node| node.value.self_check.as_ref());
         self_check.is_some_and(|self_check| self_check.gives_back(&self.flow.value.document))
     }
 
-    /// True if the process of its holder seems gone.
+    /// Returns true if the holder's process is suspected to be dead.
     pub fn is_with_a_suspect(&self, cluster_state: &ClusterState) -> bool {
         self.assignment.is_some_and(|holder| cluster_state.is_suspected(&holder.value.node, holder.value.session))
     }
 
-    /// True if its holder seems gone and it is harmless to be wrong: the next holder's claim is the safety.
-    /// What has no fence, or must have no second reader, waits until the session has ended.
+    /// Returns true if the holder is suspected and a false suspicion would be harmless, because the next holder's claim
+    /// fences it off. A flow that has no fence, or must not have a second reader, waits until the session has ended.
     fn is_free_of_a_suspect(&self, cluster_state: &ClusterState, holder: &Assignment) -> bool {
         let reads = holder.purpose == Purpose::Run;
         self.is_with_a_suspect(cluster_state) && self.can_be_fenced() && !(reads && self.stops_on_lease_loss())
     }
 
-    /// What somebody may be acting by.
+    /// Returns the documents, current and former, that some holder may still be using.
     fn documents(&self) -> impl Iterator<Item = &'p Document> + use<'p> {
         let flow: &'p Flow = &self.flow.value;
-        // Nobody ever had it: what it was does not matter.
+        // If the flow was never assigned, no node can be using its former documents.
         let none = FencedBefore { before: self.flow.modified, alone: true };
         flow.forms(self.assignment.map_or(none, |a| a.value.fenced_before))
     }
 
-    /// True if what was asked has changed since its holder was told.
+    /// Returns true if the flow record has changed since it was last sent to the holder.
     fn is_stale(&self) -> bool {
         self.assignment.is_some_and(|assignment| self.flow.modified > assignment.value.generation)
     }
 
-    /// True if nothing of that owner, nor of any before it, can enter the sink any more.
+    /// Returns true if neither this owner nor any earlier one can write to the sink any more.
     fn is_fenced_off(&self, owner: &Assignment) -> bool {
         self.verdict.is_some_and(|verdict| verdict.value.token.same_owner(owner.token) && !verdict.value.forced)
     }
@@ -187,12 +191,12 @@ impl<'p> Records<'p> {
         };
         let stale = self.is_stale();
         if !assignment.is_out() {
-            // The verdict on a flow of that name that was removed.
+            // The stop record may belong to an earlier flow with the same ID that was deleted.
             let of_another = self.verdict.is_some_and(|verdict| verdict.modified < self.flow.created);
             let why = match (self.is_fenced_off(assignment), stale) {
                 (true, _) if of_another => Why::New,
                 (true, _) => Why::Resumed,
-                // What was let go before the flow's latest change starts as if it were new.
+                // A flow that was released before its latest change is treated as new.
                 (false, true) => Why::New,
                 (false, false) => Why::Released,
             };
@@ -213,7 +217,8 @@ impl<'p> Records<'p> {
                 Lifecycle::Moving { from: node, to: to.clone(), to_live, why: why.clone() }
             }
             (Phase::Stopping, Purpose::Run) => Lifecycle::ToKeep { node },
-            // Who only raises the fence reads nothing, and may not be a node that the flow can run on.
+            // A node that is only raising the fence reads nothing and may not be eligible to run the flow, so the flow
+            // is placed again.
             (Phase::Held | Phase::Leaving { .. } | Phase::Stopping, Purpose::Close) => {
                 Lifecycle::Homeless { why: Why::Resumed, after: None }
             }
@@ -227,7 +232,7 @@ impl<'p> Records<'p> {
             return if forget { Lifecycle::ToForget } else { Lifecycle::Stopped };
         }
         let Some(assignment) = self.assignment.map(|a| a.value.as_ref()) else {
-            // This cluster never placed it, but a worker of a former cluster may still be writing.
+            // This cluster never assigned the flow, but a worker from an earlier cluster may still be writing.
             return match self.has_a_fence() {
                 true => Lifecycle::ToClose { after: None },
                 false => Lifecycle::ToJudge { outcome, after: None },

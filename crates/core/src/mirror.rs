@@ -1,35 +1,35 @@
-//! The store's records as a watch keeps them current.
+//! A local copy of the store's records, kept up to date by a watch.
 //!
-//! A reader sees the old list or the new one, never half of each: while a list is being read again
-//! the last complete cluster state stays up, and one swap replaces it.
+//! Readers never see a partly loaded list. While the records are being listed again, the last complete state stays
+//! visible, and it is then replaced in one step.
 
 use crate::id::Revision;
 
-/// Something that facts can be painted on, one after another.
+/// A state that is built up by applying record changes one at a time.
 pub trait Absorb: Default {
-    /// One record as it now is.
+    /// The current value of one record.
     type Fact;
 
-    /// Takes in one fact. Repeating a fact changes nothing.
+    /// Applies one fact. Applying the same fact again has no effect.
     fn absorb(&mut self, fact: Self::Fact);
 }
 
-/// What a watch says. A reconnect is [`WatchEvent::Begin`], not an error for the reader.
+/// An event from a watch. A reconnect appears to the reader as [`WatchEvent::Begin`], not as an error.
 #[derive(Clone, PartialEq, Debug)]
 pub enum WatchEvent<F> {
-    /// A list starts; what was known before is void once `Ready` comes.
+    /// A full listing of the records begins. It replaces the previous state when `Ready` arrives.
     Begin,
-    /// One record of the list.
+    /// One record of the listing.
     Has(F),
-    /// The list is complete as of that revision.
+    /// The listing is complete as of this revision.
     Ready(Revision),
-    /// A record was written or went.
+    /// A record was written or deleted.
     Changed(F),
-    /// Everything up to that revision has been told.
+    /// All changes up to this revision have been delivered.
     At(Revision),
 }
 
-/// A cluster state, and how current it is.
+/// A copy of the watched state, with the revision up to which it is complete.
 #[derive(Clone, Debug, Default)]
 pub struct Mirror<P> {
     live: P,
@@ -38,12 +38,12 @@ pub struct Mirror<P> {
 }
 
 impl<P: Absorb> Mirror<P> {
-    /// An empty mirror: it has no cluster state until the first list is complete.
+    /// Creates an empty mirror. It has no state until the first listing is complete.
     pub fn new() -> Mirror<P> {
         Mirror { live: P::default(), loading: None, at: None }
     }
 
-    /// Takes in what the watch said.
+    /// Applies an event from the watch.
     pub fn hear(&mut self, event: WatchEvent<P::Fact>) {
         match event {
             WatchEvent::Begin => self.loading = Some(P::default()),
@@ -59,28 +59,28 @@ impl<P: Absorb> Mirror<P> {
         }
     }
 
-    /// The last complete cluster state; none before the first.
+    /// Returns the last complete state, or `None` before the first listing is complete.
     pub fn cluster_state(&self) -> Option<&P> {
         self.at.map(|_| &self.live)
     }
 
-    /// The last complete cluster state; an empty one before the first.
+    /// Returns the last complete state, or an empty state before the first listing is complete.
     pub fn latest(&self) -> &P {
         &self.live
     }
 
-    /// The list that is being read, as far as it has come.
+    /// Returns the partial state of the listing in progress, if there is one.
     pub fn loading(&self) -> Option<&P> {
         self.loading.as_ref()
     }
 
-    /// Up to which revision the cluster state is complete.
+    /// Returns the revision up to which the state is complete.
     pub fn at(&self) -> Option<Revision> {
         self.at
     }
 
-    /// True if the cluster state follows the store; false before the first list, and while one is being
-    /// read again.
+    /// Returns true if the state is following the store. It is not before the first listing is complete, or while the
+    /// records are being listed again.
     pub fn is_current(&self) -> bool {
         self.at.is_some() && self.loading.is_none()
     }

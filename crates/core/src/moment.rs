@@ -1,30 +1,30 @@
-//! Time and dice, both handed in.
+//! Time and randomness. Both are passed into this crate as values, which keeps it deterministic.
 
 use std::{fmt, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-/// A point on one process's steady clock, in milliseconds since some start of its own. Moments of
-/// two processes cannot be compared. The shell reads the boot-time clock, which counts a suspended
-/// machine's sleep too (a holder must over-count time).
+/// A point on one process's monotonic clock, in milliseconds since an arbitrary start. Moments from different processes
+/// cannot be compared. The runtime reads the boot-time clock, which keeps counting while the machine is suspended,
+/// because a holder must never underestimate elapsed time.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Moment(pub u64);
 
 impl Moment {
-    /// The moment that much later.
+    /// Returns the moment `span` later than this one.
     #[must_use]
     pub fn after(self, span: Duration) -> Moment {
         Moment(self.0.saturating_add(span.as_millis() as u64))
     }
 
-    /// The moment that much earlier, or the clock's first.
+    /// Returns the moment `span` earlier than this one, saturating at the start of the clock.
     #[must_use]
     pub fn before(self, span: Duration) -> Moment {
         Moment(self.0.saturating_sub(span.as_millis() as u64))
     }
 
-    /// How long ago `earlier` was; zero if it is still to come.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is in the future.
     pub fn since(self, earlier: Moment) -> Duration {
         Duration::from_millis(self.0.saturating_sub(earlier.0))
     }
@@ -36,24 +36,24 @@ impl fmt::Display for Moment {
     }
 }
 
-/// Seeded dice, forked by purpose, so that a new die in one place never changes the rolls of
-/// another. The generator is SplitMix64 (Steele, Lea, Flood, OOPSLA 2014).
+/// A seeded random number generator. It is forked for each purpose, so that drawing more numbers in one place never
+/// changes the sequence in another. The algorithm is SplitMix64 (Steele, Lea, Flood, OOPSLA 2014).
 #[derive(Clone, Debug)]
 pub struct Dice(u64);
 
 impl Dice {
-    /// Dice that roll the same for the same seed, on any machine.
+    /// Creates a generator. The same seed produces the same sequence on every machine.
     pub fn from_seed(seed: u64) -> Dice {
         Dice(seed)
     }
 
-    /// Dice of their own for one purpose. Forking does not advance the parent.
+    /// Returns an independent generator for one purpose. Forking does not advance the parent.
     #[must_use]
     pub fn fork(&self, purpose: &str) -> Dice {
         Dice(purpose.bytes().fold(self.0, |h, b| (h ^ u64::from(b)).wrapping_mul(0x0100_0000_01b3)))
     }
 
-    /// Any 64 bits.
+    /// Returns 64 random bits.
     pub fn roll(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let z = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -61,12 +61,12 @@ impl Dice {
         z ^ (z >> 31)
     }
 
-    /// A number in `0..n`; 0 if `n` is 0.
+    /// Returns a random number in `0..n`, or 0 if `n` is 0.
     pub fn below(&mut self, n: u64) -> u64 {
         if n == 0 { 0 } else { self.roll() % n }
     }
 
-    /// Full jitter: anything from zero to `span`, both included.
+    /// Returns a random duration from zero to `span` inclusive ("full jitter").
     pub fn jitter(&mut self, span: Duration) -> Duration {
         Duration::from_millis(self.below(span.as_millis() as u64 + 1))
     }

@@ -1,17 +1,18 @@
-//! A node's life under one store lease: may I still act?
+//! A node's session, which lasts as long as one store lease and determines whether the node may act.
 //!
 //! ```text
-//!            renewal acknowledged (counted from its send)
+//!            renewal acknowledged (counted from when it was sent)
 //!                 .------------------------------.
 //!                 v                              |
-//!   open ------> Live ---- V without one ----> Doubtful
+//!   open ------> Live ---- V without one ----> Unconfirmed
 //!                 |                              |
-//!                 '------- the store says gone --+----> Lost (final)
+//!                 '---- store reports it gone ---+----> Lost (final)
 //! ```
 //!
-//! The holder counts from the *send* of the last acknowledged renewal, on a clock that runs through
-//! a suspended machine; the grantor counts its TTL from the receipt. The holder is therefore silent
-//! before the grantor can have given its flows away, as long as the inequality T1 holds.
+//! The node counts its validity V from the time at which it *sent* the last acknowledged renewal, on a clock that keeps
+//! running while the machine is suspended. The store counts the TTL from the time at which it received the renewal. As
+//! long as inequality T1 holds (see [`Timing::check`]), the node has therefore stopped its strict flows before the
+//! store can expire the session.
 
 use std::{fmt, time::Duration};
 
@@ -22,27 +23,27 @@ use crate::{
     moment::Moment,
 };
 
-/// The numbers of the session protocol. Their relations are the design; [`Timing::check`] refuses
-/// the ones that cannot be right.
+/// The timing parameters of the session protocol. The protocol depends on the relations between them, and
+/// [`Timing::check`] rejects invalid combinations.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Timing {
     /// How long the store keeps a session after the last renewal it received.
     pub ttl: Duration,
-    /// How often a node renews, counted from the last send.
+    /// The interval between renewals, measured from when the previous one was sent.
     pub renew: Duration,
-    /// How long one call to the store may take.
+    /// The timeout for one request to the store.
     pub rpc_timeout: Duration,
-    /// How long after the send of the last acknowledged renewal a node counts as live (V).
+    /// How long a node considers its session live after sending the last acknowledged renewal (V).
     pub valid: Duration,
-    /// How long a node may take to stop a strict flow (sigma).
+    /// Maximum time that a node may take to stop a strict flow (sigma).
     pub stop_budget: Duration,
-    /// The rate error tolerated between any two clocks, in thousandths (rho).
+    /// The tolerated difference in rate between any two clocks, in thousandths (rho).
     pub rate_error_permille: u32,
-    /// The store's leader says it lives this often.
+    /// The interval between heartbeats from the store's leader.
     pub heartbeat: Duration,
     /// The shortest election timeout of the store.
     pub election_min: Duration,
-    /// The longest election timeout; also the leader's lease.
+    /// The longest election timeout of the store, which is also the length of the leader's lease.
     pub election_max: Duration,
 }
 
@@ -63,68 +64,75 @@ impl Default for Timing {
     }
 }
 
-/// What a change of the store's leader costs beyond its lease and an election: one round of votes.
+/// The time allowed for one round of voting when the store changes leader, on top of the leader's lease and the
+/// election timeout.
 const VOTE_ROUND: Duration = Duration::from_millis(200);
 
-/// So much of the stop budget is kept for a strict flow that does not end when its pipeline is aborted: that
-/// has to be noticed, and then the process ends itself.
+/// The part of the stop budget that is reserved for a strict flow whose pipeline does not exit when aborted. Within
+/// this time the node must detect that and exit the process.
 pub const ABORT_MAX: Duration = Duration::from_millis(500);
 
 impl Timing {
-    /// The longest that the embedded store is without a leader after one died: voters wait out
-    /// the leader's lease, then an election timeout, then a round of votes.
+    /// Returns the longest time that the embedded store is without a leader after the leader dies. The voters wait for
+    /// the leader's lease to expire, then for an election timeout, then for a round of voting.
     pub fn failover_max(&self) -> Duration {
         self.election_max * 2 + VOTE_ROUND
     }
 
-    /// The `valid` to use if none is configured. It grows with a `ttl` above the default, to 0.7 of it, as far as T1
-    /// allows. It is never less than the standard value.
+    /// Returns the value of `valid` to use if none is configured. With a `ttl` above the default, it grows to 0.7 times
+    /// the `ttl`, as far as inequality T1 allows. It is never less than the standard value.
     pub fn default_valid(&self) -> Duration {
         let limit = self.earliest_expiry().saturating_sub(self.stop_budget);
         self.scaled(Timing::default().valid, limit)
     }
 
-    /// The `rpc_timeout` to use if none is configured. It grows with a `ttl` above the default, to 0.16 of it, as far
-    /// as T2 and T3 allow with this `valid`. It is never less than the standard value.
+    /// Returns the value of `rpc_timeout` to use if none is configured. With a `ttl` above the default, it grows to
+    /// 0.16 times the `ttl`, as far as inequalities T2 and T3 allow for this `valid`. It is never less than the
+    /// standard value.
     pub fn default_rpc_timeout(&self) -> Duration {
         let spare = self.valid.saturating_sub(self.renew);
         self.scaled(Timing::default().rpc_timeout, (spare / 2).min(spare.saturating_sub(self.failover_max())))
     }
 
-    /// `standard` in proportion to `ttl`, in whole milliseconds: at most `limit`, but at least `standard`.
+    /// Scales `standard` in proportion to `ttl`, in whole milliseconds. The result is capped at `limit`, but is never
+    /// less than `standard`.
     fn scaled(&self, standard: Duration, limit: Duration) -> Duration {
         let millis = standard.as_millis() * self.ttl.as_millis() / Timing::default().ttl.as_millis();
         Duration::from_millis(u64::try_from(millis.min(limit.as_millis())).unwrap_or(u64::MAX)).max(standard)
     }
 
-    /// `ttl` on the holder's clock, if that is as slow and the store's as fast as is tolerated.
+    /// Returns the earliest time at which the session can expire, as measured on the node's clock. This assumes that
+    /// the node's clock is as slow, and the store's clock as fast, as is tolerated.
     fn earliest_expiry(&self) -> Duration {
         self.ttl * 1000u32.saturating_sub(self.rate_error_permille) / (1000 + self.rate_error_permille)
     }
 
-    /// Names every inequality that does not hold, with its numbers and what would mend it.
+    /// Validates the timing parameters. Returns one message for each inequality that does not hold, with its values and
+    /// a suggested fix.
     pub fn check(&self) -> Result<(), Vec<String>> {
         let mut wrong = Vec::new();
         let silent_by = self.valid + self.stop_budget;
         let expires_after = self.earliest_expiry();
         if silent_by > expires_after {
             wrong.push(format!(
-                "T1: a node must be silent before its session can expire: session-valid {:?} + stop-budget {:?} = {silent_by:?} \
-                 must not exceed session-ttl {:?} less the clock rate error ({expires_after:?}); raise session-ttl or lower session-valid",
+                "T1: a node must stop its strict flows before its session can expire: session-valid {:?} + \
+                 stop-budget {:?} = {silent_by:?} must not exceed session-ttl {:?} less the clock rate error \
+                 ({expires_after:?}); raise session-ttl or lower session-valid",
                 self.valid, self.stop_budget, self.ttl
             ));
         }
         if self.stop_budget < ABORT_MAX {
             wrong.push(format!(
-                "stop-budget {:?} must be at least {ABORT_MAX:?}: so long it may take to end a strict flow that does not stop when it is told to",
+                "stop-budget {:?} must be at least {ABORT_MAX:?}, because it can take that long to abort a \
+                 strict flow that does not stop on request",
                 self.stop_budget
             ));
         }
         let two_tries = self.renew + 2 * self.rpc_timeout;
         if two_tries > self.valid {
             wrong.push(format!(
-                "T2: one lost renewal must not make a node doubtful: renew {:?} + 2 x rpc-timeout {:?} = {two_tries:?} \
-                 must not exceed session-valid {:?}; renew more often or raise session-valid",
+                "T2: a session must stay valid if one renewal is lost: renew {:?} + 2 x rpc-timeout {:?} = \
+                 {two_tries:?} must not exceed session-valid {:?}; renew more often or raise session-valid",
                 self.renew, self.rpc_timeout, self.valid
             ));
         }
@@ -141,8 +149,8 @@ impl Timing {
         }
         if self.heartbeat * 2 >= self.election_min || self.election_min > self.election_max {
             wrong.push(format!(
-                "the store's leader must be heard at least twice within the shortest election timeout, and election-min must not exceed election-max: \
-                 heartbeat {:?}, election {:?} to {:?}",
+                "the store's heartbeat interval must be less than half of election-min, and election-min \
+                 must not exceed election-max: heartbeat {:?}, election {:?} to {:?}",
                 self.heartbeat, self.election_min, self.election_max
             ));
         }
@@ -150,19 +158,21 @@ impl Timing {
     }
 }
 
-/// May I still act?
+/// The state of a node's session, which determines whether the node may act.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Standing {
-    /// Yes.
+    /// The session was renewed recently, so the node may act.
     Live,
-    /// Take nothing new; strict flows stop, fenced flows go on as orphans.
+    /// The session has not been renewed in time and may have expired. The node starts no flows. Strict flows stop, and
+    /// fenced flows keep running as orphans.
+    #[serde(rename = "doubtful")]
     Doubtful,
-    /// The store said the session is gone. Final.
+    /// The store reported that the session has ended. This state is final.
     Lost,
 }
 
-/// One session, as its holder knows it.
+/// A node's view of its own session.
 #[derive(Clone, Debug)]
 pub struct Session {
     id: SessionId,
@@ -173,32 +183,32 @@ pub struct Session {
 }
 
 impl Session {
-    /// A session that the store opened in answer to a request sent at `sent`.
+    /// Creates a session that the store opened in response to a request sent at `sent`.
     pub fn open(id: SessionId, timing: &Timing, sent: Moment) -> Session {
         Session { id, valid: timing.valid, sent, lost: false }
     }
 
-    /// Its id.
+    /// Returns the session's ID.
     pub fn id(&self) -> SessionId {
         self.id
     }
 
-    /// A renewal sent at `sent` was acknowledged.
+    /// Records that the renewal sent at `sent` was acknowledged.
     pub fn acked(&mut self, sent: Moment) {
         self.sent = self.sent.max(sent);
     }
 
-    /// The store said that the session is gone.
+    /// Records that the store has reported the session as ended.
     pub fn gone(&mut self) {
         self.lost = true;
     }
 
-    /// Until when it is known to be valid; the beginning of time once lost.
+    /// Returns the time until which the session is known to be valid, or time zero once it is lost.
     pub fn valid_until(&self) -> Moment {
         if self.lost { Moment(0) } else { self.sent.after(self.valid) }
     }
 
-    /// May its holder act?
+    /// Returns the session's standing at `now`.
     pub fn standing(&self, now: Moment) -> Standing {
         if self.lost {
             Standing::Lost
@@ -210,11 +220,11 @@ impl Session {
     }
 }
 
-/// How long a watch may stay behind a revision that a renewal's answer reported.
+/// How long a watch may lag behind a revision reported in a renewal response before it counts as stalled.
 pub const STALLED_AFTER: Duration = Duration::from_secs(1);
 
-/// Finds a watch that has stalled: a renewal proves that a revision was committed, and the watch
-/// has not reached it in time.
+/// Detects a stalled watch. Each renewal response proves that a revision was committed, and the watch is stalled if it
+/// does not reach that revision in time.
 #[derive(Clone, Debug, Default)]
 pub struct StallDetector {
     at: Revision,
@@ -226,12 +236,12 @@ pub struct StallDetector {
 struct Awaited {
     revision: Revision,
     since: Moment,
-    /// When the watch last brought anything, or was reopened.
+    /// The time at which the watch last delivered an event or was reopened.
     stirred: Moment,
 }
 
 impl StallDetector {
-    /// The watch has told everything up to a revision.
+    /// Records that the watch has delivered all changes up to revision `at`.
     pub fn heard(&mut self, at: Revision) {
         self.at = self.at.max(at);
         if self.awaited.as_ref().is_some_and(|awaited| self.at >= awaited.revision) {
@@ -240,23 +250,23 @@ impl StallDetector {
         }
     }
 
-    /// The watch brings something, if only an old part of a long list. It may be behind, but to
-    /// reopen it would throw away how far it has come.
+    /// Records that the watch has delivered an event, even if it is only part of a long listing. The watch may be
+    /// lagging, but reopening it would discard its progress.
     pub fn stirs(&mut self, now: Moment) {
         if let Some(awaited) = &mut self.awaited {
             awaited.stirred = now;
         }
     }
 
-    /// A renewal's answer reported a committed revision.
+    /// Records a committed revision from a renewal response, which the watch is expected to reach.
     pub fn expect(&mut self, now: Moment, committed: Revision) {
         if committed > self.at && self.awaited.is_none() {
             self.awaited = Some(Awaited { revision: committed, since: now, stirred: now });
         }
     }
 
-    /// True each time the watch should be reopened: when it is found stalled and brings nothing, and
-    /// again each [`STALLED_AFTER`] until it does.
+    /// Returns true if the watch should be reopened now. That happens when it is stalled and delivers no events, and
+    /// again after each [`STALL_TIMEOUT`] until it does.
     pub fn must_reopen(&mut self, now: Moment) -> bool {
         let Some(awaited) = self.awaited.as_mut().filter(|a| now >= a.since.after(STALLED_AFTER)) else { return false };
         self.stalled = true;
@@ -267,17 +277,17 @@ impl StallDetector {
         mute
     }
 
-    /// True while the watch is known to be behind; nothing new is taken until then.
+    /// Returns true while the watch is known to be lagging. The node starts no flows during that time.
     pub fn is_stalled(&self) -> bool {
         self.stalled
     }
 
-    /// The revision the watch has reached.
+    /// Returns the revision that the watch has reached.
     pub fn at(&self) -> Revision {
         self.at
     }
 
-    /// Begins anew, for another session.
+    /// Resets the detector for a new session.
     pub fn forget(&mut self) {
         *self = StallDetector::default();
     }
@@ -305,7 +315,7 @@ mod tests {
     fn validity_counts_from_the_send_not_from_the_receipt() {
         let mut s = session(0);
         assert_eq!(s.standing(Moment(3499)), Standing::Live);
-        s.acked(Moment(1000)); // However late the answer came.
+        s.acked(Moment(1000)); // The time at which the response arrived is irrelevant.
         assert_eq!(s.standing(Moment(4499)), Standing::Live);
         assert_eq!(s.standing(Moment(4500)), Standing::Doubtful);
     }
@@ -350,7 +360,7 @@ mod tests {
         assert!(slow.check().is_err());
     }
 
-    /// `valid` and `rpc_timeout` in milliseconds, if neither is configured.
+    /// Returns `valid` and `rpc_timeout` in milliseconds, for the case that neither is configured.
     fn defaults_for(mut timing: Timing) -> (u128, u128) {
         timing.valid = timing.default_valid();
         (timing.valid.as_millis(), timing.default_rpc_timeout().as_millis())
@@ -400,11 +410,11 @@ mod tests {
         let mut h = StallDetector::default();
         h.heard(Revision(5));
         h.expect(Moment(0), Revision(5));
-        assert!(!h.must_reopen(Moment(9999)), "it has already heard");
+        assert!(!h.must_reopen(Moment(9999)), "the watch has already reached that revision");
         h.expect(Moment(10_000), Revision(6));
         assert!(!h.must_reopen(Moment(10_999)));
         assert!(h.must_reopen(Moment(11_000)) && h.is_stalled());
-        assert!(!h.must_reopen(Moment(11_500)), "asked once a second");
+        assert!(!h.must_reopen(Moment(11_500)), "the watch is reopened at most once a second");
         assert!(h.must_reopen(Moment(12_000)));
         h.heard(Revision(6));
         assert!(!h.is_stalled() && !h.must_reopen(Moment(99_999)));
@@ -416,9 +426,9 @@ mod tests {
         h.expect(Moment(0), Revision(6));
         for now in (100..3000).step_by(100) {
             h.stirs(Moment(now));
-            assert!(!h.must_reopen(Moment(now)), "it is still being told");
+            assert!(!h.must_reopen(Moment(now)), "the listing is still making progress");
         }
-        assert!(h.is_stalled(), "but what it has told is old");
-        assert!(h.must_reopen(Moment(3900)), "now it is stuck");
+        assert!(h.is_stalled(), "the watch is lagging nevertheless");
+        assert!(h.must_reopen(Moment(3900)), "the listing has stopped making progress");
     }
 }

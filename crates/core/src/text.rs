@@ -1,13 +1,13 @@
-//! Text from users and upstreams, made safe for terminals and logs.
+//! Makes text from users and upstreams safe to print to terminals and logs.
 
 use std::borrow::Cow;
 
-/// True for a character that can move the cursor, start an escape sequence, end a line or reverse the text.
+/// Returns true for a character that can move the cursor, start an escape sequence, end a line or reverse the text.
 pub fn is_unprintable(c: char) -> bool {
     c.is_control() || matches!(c, '\u{2028}' | '\u{2029}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// The text with such characters written as escapes, such as `\n` and `\u{1b}`.
+/// Replaces unprintable characters in `text` with escapes such as `\n` and `\u{1b}`.
 pub fn printable(text: &str) -> Cow<'_, str> {
     if !text.contains(is_unprintable) {
         return text.into();
@@ -19,7 +19,7 @@ pub fn printable(text: &str) -> Cow<'_, str> {
     escaped.into()
 }
 
-/// The same for text of several lines, whose line feeds and tabs stay.
+/// Like [`printable`], but keeps line feeds and tabs, for text with several lines.
 pub fn printable_lines(text: &str) -> String {
     let part = |part: &str| {
         let (line, end) = part.split_at(part.len() - usize::from(part.ends_with(['\n', '\t'])));
@@ -28,7 +28,7 @@ pub fn printable_lines(text: &str) -> String {
     text.split_inclusive(['\n', '\t']).map(part).collect()
 }
 
-/// JSON text in which those characters are escaped, too, that JSON allows as they are. Its value is the same.
+/// Escapes the unprintable characters that JSON permits unescaped. The result parses to the same value.
 pub fn printable_json(json: &str) -> Cow<'_, str> {
     let is_raw = |c: char| c >= ' ' && is_unprintable(c);
     if !json.contains(is_raw) {

@@ -1,38 +1,38 @@
-//! The fencing token: who may write, among everyone who ever could.
+//! The fencing token, which decides which of a flow's past and present holders may write to its sink.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// `(lineage, epoch, attempt)`, compared in that order. A sink takes writes only under the
-/// greatest token it has seen for a flow.
+/// A fencing token: `(lineage, epoch, attempt)`, compared in that order. A sink only accepts writes under the greatest
+/// token that it has seen for a flow.
 ///
-/// * `lineage` rises when the coordination store was restored or its quorum forced (Unix seconds), and when a
-///   person has it take over from another store's history;
-/// * `epoch` rises exactly when the owning session changes;
-/// * `attempt` rises with each local restart under one session.
+/// - `lineage` increases when the store is restored or its quorum is forced (it is then a time in Unix seconds), and
+///   when an operator lets the cluster take over a sink from another store's history.
+/// - `epoch` increases exactly when the owning session changes.
+/// - `attempt` increases with each local restart within one session.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct Token {
-    /// Which history of the coordination store.
+    /// Identifies the history of the store that issued the token.
     pub lineage: u64,
-    /// Which owner; starts at 1.
+    /// Counts the flow's owners, starting at 1.
     pub epoch: u64,
-    /// Which local start of that owner; starts at 0.
+    /// Counts the local starts of the flow under this owner, starting at 0.
     pub attempt: u32,
 }
 
 impl Token {
-    /// The first token of an owner.
+    /// Returns the first token of an owner.
     pub fn first(lineage: u64, epoch: u64) -> Token {
         Token { lineage, epoch, attempt: 0 }
     }
 
-    /// The token of the next local restart. Saturates after four billion restarts.
+    /// Returns the token for the next local restart. The attempt number saturates after four billion restarts.
     pub fn next_attempt(self) -> Token {
         Token { attempt: self.attempt.saturating_add(1), ..self }
     }
 
-    /// True if both name the same owner, whatever the attempt.
+    /// Returns true if both tokens belong to the same owner, regardless of the attempt number.
     pub fn same_owner(self, other: Token) -> bool {
         (self.lineage, self.epoch) == (other.lineage, other.epoch)
     }
@@ -44,8 +44,8 @@ impl fmt::Display for Token {
     }
 }
 
-/// One process incarnation, as sinks know it: 128 random bits, drawn at start by the shell.
-/// Two processes never share one, so that a re-issued token is still told apart.
+/// Identifies a process to the sinks: 128 random bits that the runtime generates at startup. No two processes share
+/// one, so a sink can tell them apart even if the same token was issued twice.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Holder(pub u128);

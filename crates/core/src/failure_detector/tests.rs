@@ -8,18 +8,18 @@ use crate::{
     token::Holder,
 };
 
-/// Servers that tell each other everything at once, and a worker; what is dead refuses.
+/// A cluster of servers and workers. Reports are delivered instantly, and dead nodes refuse connections.
 struct Scenario {
     now: Moment,
     cluster_state: ClusterState,
     servers: BTreeMap<NodeName, FailureDetector>,
-    /// Whose processes are gone.
+    /// The nodes whose process has died.
     dead: BTreeSet<NodeName>,
-    /// What one node does not reach of another, which refuses in its name: `(from, to)`.
+    /// Pairs `(from, to)` between which a firewall refuses connections on behalf of `to`.
     walls: BTreeSet<(NodeName, NodeName)>,
-    /// Who does not hear what the others tell.
+    /// The servers that receive no reports from other servers.
     deaf: BTreeSet<NodeName>,
-    /// What was to be written down, by whom, after how many milliseconds.
+    /// The suspicions that were to be written, as (suspected node, writing server, delay in milliseconds).
     suspicions: Vec<(String, String, u64)>,
 }
 
@@ -27,7 +27,7 @@ fn name(text: &str) -> NodeName {
     NodeName::new(text).unwrap()
 }
 
-/// A node's only life here; its number names its connections, too.
+/// Returns the node's only incarnation in these tests. Its session number also serves as its connection ID.
 fn incarnation(node: &str) -> Incarnation {
     Incarnation { node: name(node), session: SessionId(u64::from(node.as_bytes()[1])) }
 }
@@ -53,7 +53,7 @@ fn node(peer: bool, session: SessionId) -> Stored<Arc<Node>> {
 }
 
 impl Scenario {
-    /// Everybody has been heard by every server.
+    /// Creates a cluster in which every server has received a message from every other node.
     fn new(servers: &[&str], workers: &[&str]) -> Scenario {
         let mut scenario = Scenario {
             now: Moment(1_000),
@@ -90,7 +90,7 @@ impl Scenario {
         self.servers.values_mut().for_each(|detector| detector.closed(incarnation(node).session.0));
     }
 
-    /// So long every server does what is due, fifty times a second.
+    /// Advances the clock by `time`, performing each server's due effects every 20 ms.
     fn passes(&mut self, time: Duration) {
         let end = self.now.after(time);
         while self.now < end {
@@ -123,7 +123,7 @@ impl Scenario {
             Effect::Suspect(gone, after) => {
                 self.suspicions.push((gone.node.to_string(), server.to_string(), after.as_millis() as u64));
             }
-            Effect::TakeBack(_) => unreachable!("only who is heard is spoken for"),
+            Effect::TakeBack(_) => unreachable!("a suspicion is only cleared when the node sends a message"),
         }
     }
 
@@ -142,7 +142,7 @@ fn a_dead_process_is_suspected_by_all_servers_one_after_the_other() {
         scenario.passes(Duration::from_millis(100));
         assert_eq!(scenario.suspects(), [dead].into());
         let after: BTreeSet<u64> = scenario.suspicions.iter().map(|(_, _, after)| *after).collect();
-        assert_eq!(after.len(), scenario.suspicions.len(), "nobody writes at the same time: {:?}", scenario.suspicions);
+        assert_eq!(after.len(), scenario.suspicions.len(), "each server has its own delay: {:?}", scenario.suspicions);
     }
 }
 
@@ -210,7 +210,7 @@ fn who_speaks_before_the_records_are_read_is_known_later() {
     let mut scenario = Scenario::new(&["n1"], &[]);
     scenario.speaks("w4");
     scenario.passes(A_SECOND);
-    assert!(scenario.servers[&name("n1")].is_busy(), "nobody need speak for it to be asked again");
+    assert!(scenario.servers[&name("n1")].is_busy(), "the detector must be polled again even without a new message");
     scenario.cluster_state.nodes.insert(name("w4"), node(false, incarnation("w4").session));
     scenario.passes(A_SECOND);
     assert!(!scenario.servers[&name("n1")].is_busy());
@@ -228,7 +228,7 @@ fn a_server_that_one_other_finds_gone_is_still_heard() {
         scenario.servers.get_mut(&name(from)).unwrap().closed(incarnation(to).session.0);
     }
     scenario.passes(5 * A_SECOND);
-    assert_eq!(scenario.suspects(), [].into(), "n3 still hears w4");
+    assert_eq!(scenario.suspects(), [].into(), "n3 is still connected to w4");
 }
 
 #[test]
@@ -241,7 +241,7 @@ fn what_is_lost_on_the_way_is_said_and_written_again() {
     scenario.deaf.clear();
     scenario.passes(A_SECOND);
     let by_one = scenario.suspicions.iter().filter(|(_, by, _)| by == "n1").count();
-    assert!(by_one >= 3, "nobody has written it down yet: {:?}", scenario.suspicions);
+    assert!(by_one >= 3, "the write is retried until the suspicion is stored: {:?}", scenario.suspicions);
 }
 
 #[test]
@@ -254,7 +254,7 @@ fn who_speaks_is_no_longer_suspected_and_who_has_ended_concerns_nobody() {
     scenario.cluster_state.nodes.insert(name("w4"), suspect);
     scenario.suspicions.clear();
     scenario.passes(A_SECOND);
-    assert_eq!(scenario.suspects(), [].into(), "it is written down already");
+    assert_eq!(scenario.suspects(), [].into(), "the suspicion is already stored");
 
     let Scenario { servers, cluster_state, .. } = &mut scenario;
     let detector = servers.get_mut(&name("n1")).unwrap();
@@ -288,7 +288,7 @@ fn a_suspect_that_won_the_office_before_it_died_is_said_to_be_gone_once_more() {
     Arc::make_mut(&mut suspect.value).suspected = true;
     scenario.cluster_state.nodes.insert(name("n3"), suspect);
     scenario.passes(A_SECOND);
-    assert_eq!(scenario.suspects(), [].into(), "it is written down already");
+    assert_eq!(scenario.suspects(), [].into(), "the suspicion is already stored");
     let at = Revision(99);
     let office = CoordinatorRecord { node: name("n3"), session: incarnation("n3").session };
     scenario.cluster_state.office = Some(Stored { value: office, created: at, modified: at });

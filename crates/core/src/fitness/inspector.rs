@@ -1,4 +1,5 @@
-//! One node's part in the checks: which ones to run in each round, and what follows from their results.
+//! Runs one node's share of the fitness checks: chooses the checks for each round and draws conclusions from their
+//! results.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,19 +15,20 @@ use crate::{
     placement::input::Labels,
 };
 
-/// How many checks in a row must fail here while a witness gets further. A single one could fall into the last
-/// moments of a shared outage.
+/// Number of consecutive checks that must fail on this node while a witness gets further, before the node is at fault.
+/// A single failure could come from the last moments of an outage that affected all nodes.
 const CONFIRMATIONS: u32 = 2;
-/// Witnesses that have not responded by then count as failing, too.
+/// A witness that has not published a result within this time is assumed to fail the check too.
 const WITNESS_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long needs are not checked again after a shared failure, so that a long outage costs few writes to the store.
+/// Delay before the same needs are checked again after a failure that all nodes share. It limits the writes to the
+/// store during a long outage.
 const SHARED_FAILURE_PAUSE: Duration = Duration::from_secs(20);
-/// The same after a check that passed although flows fail.
+/// Delay before the same needs are checked again after a check that passed even though flows are failing.
 const PASSED_PAUSE: Duration = Duration::from_secs(3);
-/// The most checks that a node repeats for others at a time.
+/// Maximum number of checks that a node repeats for other nodes at a time.
 const MAX_TESTIMONIES: usize = 4 * MAX_FAILURES;
 
-/// What a check is about.
+/// The flow and needs that a check examines.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Subject {
     /// The flow whose document is used.
@@ -35,18 +37,18 @@ pub struct Subject {
     pub needs: Needs,
 }
 
-/// How a check ended.
+/// The result of a check.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum CheckResult {
-    /// The node has what the flow needs.
+    /// The node has everything that the flow needs.
     Passed,
-    /// It has not.
+    /// The node lacks something that the flow needs.
     Failed(Reason),
-    /// The flow is gone or stopped, or has other needs now.
+    /// The flow was deleted or stopped, or its needs have changed.
     Obsolete,
 }
 
-/// See the module's head.
+/// The state of one node's fitness checks. See the module documentation.
 #[derive(Debug)]
 pub struct Inspector {
     me: NodeName,
@@ -55,28 +57,29 @@ pub struct Inspector {
     testimonies: BTreeMap<Needs, CheckStage>,
 }
 
-/// A check that this node runs for its own sake.
+/// A check that this node runs for itself, rather than as a witness.
 #[derive(Debug)]
 struct Case {
     flow: FlowId,
     require: Labels,
-    /// None before the first result.
+    /// The error from the check, or `None` before the first result.
     error: Option<Reason>,
     since: Moment,
     witnesses: Vec<NodeName>,
-    /// A witness had got further when the present round began.
+    /// Whether a witness had got further than this node when the current round began.
     is_contradicted: bool,
     confirmations: u32,
     is_from_start: bool,
 }
 
 impl Inspector {
-    /// For the node of that name.
+    /// Creates the inspector for node `me`.
     pub fn new(me: NodeName) -> Inspector {
         Inspector { me, cases: BTreeMap::new(), paused: BTreeMap::new(), testimonies: BTreeMap::new() }
     }
 
-    /// Adds a flow to the checks, if there is room. Returns true if it was added.
+    /// Starts checking a flow, unless the limit is reached or its needs are already being checked or paused. Returns
+    /// true if the check was added.
     pub fn examine(&mut self, now: Moment, needs: Needs, document: &Document, is_from_start: bool) -> bool {
         self.paused.retain(|_, until| now < *until);
         if self.cases.len() >= MAX_FAILURES || self.cases.contains_key(&needs) || self.paused.contains_key(&needs) {
@@ -101,7 +104,7 @@ impl Inspector {
         self.cases.entry(needs).and_modify(|case| case.flow = flow);
     }
 
-    /// Begins a round, and returns the checks to run: this node's own, and those that others ask it for.
+    /// Begins a round and returns the checks to run: this node's own, and those that other nodes have requested.
     pub fn begin_round(&mut self, cluster: &ClusterState) -> Vec<Subject> {
         for (needs, case) in &mut self.cases {
             case.is_contradicted = case.is_contradicted_by(*needs, cluster);
@@ -111,7 +114,8 @@ impl Inspector {
         due.into_iter().map(|(needs, flow)| Subject { flow: flow.clone(), needs }).collect()
     }
 
-    /// Ends a round. A check without a result, because its document could not be read, changes nothing.
+    /// Ends a round and records its results. A check that has no result, because its document could not be read, is
+    /// left unchanged.
     pub fn end_round(&mut self, now: Moment, cluster: &ClusterState, results: Vec<(Needs, CheckResult)>) {
         let requested: BTreeSet<Needs> = self.requests(cluster).into_keys().collect();
         for (needs, result) in results {
@@ -137,7 +141,7 @@ impl Inspector {
         self.testimonies.retain(|needs, _| requested.contains(needs));
     }
 
-    /// What the node publishes.
+    /// Returns the report that the node publishes in its record.
     pub fn report(&self) -> SelfCheck {
         let failure = |(needs, case): (&Needs, &Case)| {
             Some(Failure {
@@ -157,7 +161,7 @@ impl Inspector {
         }
     }
 
-    /// The checks that other nodes ask this one to repeat.
+    /// Returns the checks that other nodes have requested this node to repeat.
     fn requests<'c>(&self, cluster: &'c ClusterState) -> BTreeMap<Needs, &'c FlowId> {
         let failures = cluster.nodes.values().flat_map(|node| &node.value.self_check).flat_map(|it| &it.failures);
         let asked = failures.filter(|failure| failure.witnesses.contains(&self.me));
@@ -170,13 +174,15 @@ impl Case {
         self.confirmations >= CONFIRMATIONS
     }
 
-    /// Takes in a failed check. Returns false if the failure turns out to be shared.
+    /// Records a failed check. Returns false if the failure turns out to be shared with other nodes.
     fn stays_open(&mut self, now: Moment, needs: Needs, error: Reason, cluster: &ClusterState, me: &NodeName) -> bool {
-        // The first words are kept: those of a timeout or a refusal vary, and each change is a write to the store.
+        // Keep the first error message. The text of a timeout or rejection varies, and each change costs a write to the
+        // store.
         if self.error.as_ref().is_none_or(|before| CheckStage::of(before) != CheckStage::of(&error)) {
             (self.error, self.since, self.confirmations, self.is_contradicted) = (Some(error), now, 0, false);
         }
-        // The verdict outlasts the witnesses. Else a rolling deployment would clear it by replacing them.
+        // Once the node is at fault, the witnesses no longer matter. Otherwise a rolling deployment would clear the
+        // fault by replacing them.
         if self.is_own_fault() {
             return true;
         }
@@ -190,7 +196,8 @@ impl Case {
             return true;
         }
         self.witnesses = witnesses(cluster, me, &self.require);
-        // The witnesses cannot respond before the failure is in this node's record, which may take long at the start.
+        // Restart the timeout until the failure appears in this node's record, because witnesses cannot respond before
+        // that. At startup this can take a long time.
         let published = cluster.nodes.get(me).and_then(|node| node.value.self_check.as_ref());
         if !published.is_some_and(|it| it.failures.iter().any(|failure| failure.needs == needs)) {
             self.since = now;
@@ -212,8 +219,8 @@ impl Case {
     }
 }
 
-/// The two oldest nodes and the newest one that could run the flow, so that both sides of a deployment are asked. Fit
-/// nodes are preferred.
+/// Chooses witnesses among the nodes that could run the flow: the two oldest and the newest, so that both sides of a
+/// rolling deployment are represented. Fit nodes are preferred.
 fn witnesses(cluster: &ClusterState, me: &NodeName, require: &Labels) -> Vec<NodeName> {
     let mut able: Vec<_> = (cluster.nodes.iter())
         .filter(|(name, node)| *name != me && node.value.can_witness() && node.value.has_labels(require))

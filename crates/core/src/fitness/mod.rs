@@ -32,30 +32,30 @@ use crate::{
     moment::Dice,
 };
 
-/// The most checks of its own that a node follows at a time. A node that is at fault for all of them gives back every
-/// flow, because examining the rest would take too long.
+/// Maximum number of its own checks that a node tracks at a time. A node that is at fault for this many gives back
+/// every flow, because checking the rest would take too long.
 pub const MAX_FAILURES: usize = 16;
 
-/// A digest of what a flow needs from its node: variables, files, a command and a database. One check stands for all
-/// flows with the same needs.
+/// A hash of everything that a flow needs from its node: environment variables, files, a command and a database. One
+/// check covers all flows with the same needs.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Needs(u64);
 
-/// What a node publishes about its own health, in its record. Nodes of release 0.2.0 publish none.
+/// The health information that a node publishes in its record. Nodes running release 0.2.0 do not publish it.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SelfCheck {
     /// The checks that fail on this node.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub failures: Vec<Failure>,
-    /// Its results as a witness for other nodes.
+    /// The results of the checks that this node has repeated as a witness for other nodes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub testimonies: Vec<Testimony>,
-    /// An address behind its `--join` that belongs to another cluster.
+    /// An address from the node's `--join` option that belongs to a different cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub other_cluster: Option<String>,
-    /// When its own TLS certificate expires, in Unix seconds.
+    /// The expiry time of the node's TLS certificate, in Unix seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub certificate_expires: Option<u64>,
 }
@@ -65,19 +65,19 @@ pub struct SelfCheck {
 pub struct Failure {
     /// The flow that was checked.
     pub flow: FlowId,
-    /// Its needs.
+    /// The hash of the flow's needs.
     pub needs: Needs,
-    /// The error.
+    /// The error with which the check failed.
     pub reason: Reason,
-    /// The nodes that are asked to repeat the check. Empty once the node is at fault.
+    /// The nodes that should repeat the check. Empty once this node is known to be at fault.
     pub witnesses: Vec<NodeName>,
-    /// The check has failed since the node started.
+    /// Whether the check has been failing ever since the node started.
     pub is_from_start: bool,
-    /// A witness got further, so the node is at fault.
+    /// Whether this node is at fault, because a witness got further with the same check.
     pub is_own_fault: bool,
 }
 
-/// The result of a check that another node asked for.
+/// The result of a check that this node repeated as a witness for another node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Testimony {
     /// The needs that were checked.
@@ -86,13 +86,14 @@ pub struct Testimony {
     pub progress: CheckStage,
 }
 
-/// How far a check got. A missing secret is a node's own fault even while the database is down for all nodes.
+/// How far a check got. Comparing stages shows that a missing secret is a node's own fault, even while the database is
+/// down for all nodes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CheckStage {
     /// A secret, file or command is missing.
     NotConfigured,
-    /// The sink cannot be reached, or refuses the node.
+    /// The sink is unreachable, or rejects the node.
     NoSink,
     /// The check passed.
     Passed,
@@ -107,15 +108,15 @@ impl CheckStage {
     }
 }
 
-/// True if a flow that fails with this code is worth a check.
+/// Returns true if a failure with this code might be specific to the node, and is therefore worth a check.
 pub fn may_be_local(code: Code) -> bool {
     matches!(code, Code::SecretMissing | Code::ExecNotListed | Code::SinkUnreachable | Code::SinkRefuses)
 }
 
 impl Needs {
-    /// The needs of a flow.
+    /// Computes the needs of a flow.
     pub fn of(document: &Document) -> Needs {
-        // Sealed secrets all need the same keys, but each may name another database.
+        // All sealed secrets need the same keys, but each may point to a different database.
         let database = match document.sink.database() {
             Some(Database::Sqlite(path)) => path,
             Some(Database::Postgres(url) | Database::MongoDb(url)) => match url {
@@ -133,30 +134,31 @@ impl Needs {
 }
 
 impl SelfCheck {
-    /// The first failure for which the node is at fault.
+    /// Returns the first failure for which the node is at fault.
     pub fn own_fault(&self) -> Option<&Failure> {
         self.failures.iter().find(|failure| failure.is_own_fault)
     }
 
-    /// True unless the node is at fault, or it is still unknown whether a failure at its start is its fault.
+    /// Returns true if the node may be assigned flows. It may not while it is at fault, or while a failure from its
+    /// startup is still being investigated.
     pub fn takes_flows(&self) -> bool {
         !self.failures.iter().any(|failure| failure.is_own_fault || failure.is_from_start)
     }
 
-    /// True if the node should give back this flow.
+    /// Returns true if the node should give up this flow so that it runs elsewhere.
     pub fn gives_back(&self, document: &Document) -> bool {
         let faults: Vec<Needs> = self.failures.iter().filter(|it| it.is_own_fault).map(|it| it.needs).collect();
         !faults.is_empty() && (faults.len() >= MAX_FAILURES || faults.contains(&Needs::of(document)))
     }
 }
 
-/// One flow for each of the needs among these flows, the most common needs first.
+/// Groups the flows by their needs and returns one flow per group, largest group first.
 pub fn representatives<'d>(documents: impl Iterator<Item = &'d Document>) -> Vec<(Needs, &'d Document)> {
     let mut groups: BTreeMap<Needs, (usize, &Document)> = BTreeMap::new();
     for document in documents {
         let (count, chosen) = groups.entry(Needs::of(document)).or_insert((0, document));
         *count += 1;
-        // The store is read by prefix, and a long id is the prefix of few others.
+        // Prefer a long ID: the store is read by prefix, and a long ID is a prefix of fewer other keys.
         if document.id.as_str().len() > chosen.id.as_str().len() {
             *chosen = document;
         }

@@ -26,7 +26,7 @@ fn failed(code: Code) -> CheckResult {
     CheckResult::Failed(Reason::new(code, "no"))
 }
 
-/// Nodes that run a round each second, and see each other's records at once.
+/// A cluster whose nodes run one round per second and see each other's records immediately.
 struct Cluster {
     state: ClusterState,
     inspectors: Vec<Inspector>,
@@ -64,7 +64,7 @@ impl Cluster {
         self.inspectors[node].examine(self.now, Needs::of(document), document, is_from_start)
     }
 
-    /// Runs rounds in which each check of a node has the result at that node's place.
+    /// Runs `rounds` rounds in which every check on node `n` returns `results[n]`.
     fn run(&mut self, rounds: usize, results: &[CheckResult]) {
         for _ in 0..rounds {
             self.now.0 += 1000;
@@ -103,7 +103,7 @@ fn a_node_that_alone_fails_a_check_gives_back_those_flows_and_recovers_when_it_p
     cluster.add_flow(document("c", "B"), Some(1));
     cluster.examine(0, &document("a", "A"), false);
     cluster.run(2, &[failed(Code::SinkUnreachable), CheckResult::Passed]);
-    assert!(cluster.report(0).takes_flows(), "one failure beside a witness is not enough");
+    assert!(cluster.report(0).takes_flows(), "one failure contradicted by a witness is not enough");
     cluster.run(1, &[failed(Code::SinkUnreachable), CheckResult::Passed]);
     assert!(cluster.report(0).own_fault().is_some());
     cluster.add_flow(document("d", "B"), None);
