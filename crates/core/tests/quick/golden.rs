@@ -1,9 +1,10 @@
-//! Transcripts: lines that start with `> ` are commands, indented lines are what happened, the rest is prose.
-//! `UPDATE=1 cargo test` writes what happened into the files instead of comparing.
+//! Runs golden transcripts. In a transcript, lines that start with `> ` are commands, indented lines are the expected
+//! output, and all other lines are comments. `UPDATE=1 cargo test` writes the actual output into the files instead of
+//! comparing it.
 
 use std::{fmt::Write as _, fs, path::Path};
 
-/// Runs one transcript and returns it with what happened this time.
+/// Runs one transcript, and returns it with the expected output replaced by the actual output.
 fn run(transcript: &str, mut perform: impl FnMut(&str) -> Vec<String>) -> String {
     let mut out = String::new();
     for line in transcript.lines().filter(|line| !line.starts_with("  ")) {
@@ -17,7 +18,7 @@ fn run(transcript: &str, mut perform: impl FnMut(&str) -> Vec<String>) -> String
     out
 }
 
-/// Runs each transcript of a directory in a new world.
+/// Runs each transcript in a directory against a fresh world, and compares its output.
 pub(crate) fn compare<W>(dir: &str, new: fn() -> W, perform: fn(&mut W, &str) -> Vec<String>) {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/quick").join(dir);
     let mut wrong = Vec::new();
@@ -32,10 +33,14 @@ pub(crate) fn compare<W>(dir: &str, new: fn() -> W, perform: fn(&mut W, &str) ->
         if std::env::var_os("UPDATE").is_some() {
             fs::write(&path, happened).unwrap();
         } else if let Some((line, (a, b))) = told.lines().zip(happened.lines()).enumerate().find(|(_, (a, b))| a != b) {
-            wrong.push(format!("{}:{}:\n  told:     {a}\n  happened: {b}", path.display(), line + 1));
+            wrong.push(format!("{}:{}:\n  expected: {a}\n  actual:   {b}", path.display(), line + 1));
         } else if told.lines().count() != happened.lines().count() {
-            wrong.push(format!("{}: one is longer than the other", path.display()));
+            wrong.push(format!("{}: the expected and the actual output differ in length", path.display()));
         }
     }
-    assert!(wrong.is_empty(), "run again with UPDATE=1 if this is as it should be:\n{}", wrong.join("\n"));
+    assert!(
+        wrong.is_empty(),
+        "transcripts differ; run again with UPDATE=1 if the new output is correct:\n{}",
+        wrong.join("\n")
+    );
 }

@@ -1,4 +1,4 @@
-//! Transcripts of the three state machines, and random runs of the coordinator. Part of `cargo test`.
+//! Transcript tests of the three state machines, and randomised tests of the coordinator. Part of `cargo test`.
 
 mod catalog;
 mod coordinator;

@@ -1,4 +1,4 @@
-//! The node machine in a random world. Part of `cargo xtask test`.
+//! Randomised tests of the node state machine. Part of `cargo xtask test`.
 
 mod node_chaos;
 mod rules;

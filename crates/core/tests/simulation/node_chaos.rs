@@ -1,12 +1,13 @@
-//! First chaos, then peace: whatever the world does to a node, it keeps the rules in
-//! `rules.rs`; and when the world stops misbehaving, every flow is where its order says.
+//! Injects random faults and then lets the node recover. The node must keep the invariants in `rules.rs` throughout,
+//! and once the faults stop, every flow must end up in the state that its order requires.
 
 use proptest::{prelude::*, test_runner::RngSeed};
 use tenure_testbed::size::size;
 
 use super::world::{Deed, World};
 
-/// The same cases each time. More, and others: `PROPTEST_CASES=20000 PROPTEST_RNG_SEED=7`.
+/// Uses a fixed seed, so every run tests the same cases. For more or different cases, set for example
+/// `PROPTEST_CASES=20000 PROPTEST_RNG_SEED=7`.
 fn config() -> ProptestConfig {
     let asked = ProptestConfig::default();
     let rng_seed = match asked.rng_seed {
@@ -65,7 +66,7 @@ fn thousands_of_flows_at_rest_cost_a_tick_nothing() {
     world.run_many(size(2_000, 10_000));
     let began = std::time::Instant::now();
     world.rest(20_000);
-    // Were each tick to look at each flow, this would take minutes.
+    // If every tick visited every flow, this would take minutes.
     assert!(began.elapsed().as_secs() < 2, "20,000 ticks took {:?}", began.elapsed());
-    assert_eq!(world.list_again(), 0, "the same list once more is no news");
+    assert_eq!(world.list_again(), 0, "listing the same orders again causes no effects");
 }

@@ -1,4 +1,4 @@
-//! What a node never does, checked against everything it asks for.
+//! The invariants of a node, which are checked against every effect that it returns.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use tenure_core::{
     token::Token,
 };
 
-/// A pipeline as the node has it: started, and not yet heard to have ended.
+/// A pipeline from the node's point of view: it was started, and its exit has not been reported yet.
 #[derive(Clone, Debug)]
 pub(crate) struct Pipeline {
     pub(crate) token: Token,
@@ -22,24 +22,24 @@ pub(crate) struct Pipeline {
     pub(crate) halt_by: Option<Moment>,
 }
 
-/// What the node may count on, by the world's own account.
+/// The simulation's own record of what the node knows, against which the invariants are checked.
 #[derive(Default, Debug)]
 pub(crate) struct Rules {
     pub(crate) pipelines: BTreeMap<FlowId, Pipeline>,
-    /// The latest token that was used for a start or a closing.
+    /// The latest token that each flow has used for a start or a fence update.
     used: BTreeMap<FlowId, Token>,
-    /// The session that the node believes in, and until when.
+    /// The session that the node believes it has, and the end of its validity.
     pub(crate) session: Option<(SessionId, Moment)>,
-    /// Since when it has known that it is not live.
+    /// The time since which the node has known that its session is not live.
     not_live_since: Option<Moment>,
-    /// Since when it has known that the session is lost.
+    /// The time since which the node has known that its session is lost.
     lost_since: Option<Moment>,
     pub(crate) has_left: bool,
     now: Moment,
 }
 
 impl Rules {
-    /// Before a step: what the node knows from now on.
+    /// Advances the clock and updates what the node knows. Call this before each step.
     pub(crate) fn time_is(&mut self, now: Moment) {
         let live = self.session.is_some_and(|(_, until)| now < until);
         self.not_live_since = if live { None } else { self.not_live_since.or(Some(now)) };
@@ -47,12 +47,12 @@ impl Rules {
         self.now = now;
     }
 
-    /// invariant: live_starts. A flow starts only while the session is live, and only by an order
-    /// of that session.
-    /// invariant: one_pipeline. A flow starts only after its former pipeline has ended.
+    /// invariant: live_starts. A flow only starts while the session is live, and only under an order for that session.
+    ///
+    /// invariant: one_pipeline. A flow only starts after its previous pipeline has exited.
     pub(crate) fn starts(&mut self, now: Moment, flow: &FlowId, token: Token, order: &std::sync::Arc<InboxOrder>) {
         let (session, until) = self.session.unwrap_or_else(|| panic!("{flow} starts without a session"));
-        assert!(now < until, "{flow} starts at {now}, the session is doubtful since {until}");
+        assert!(now < until, "{flow} starts at {now}, but the session has been unconfirmed since {until}");
         assert_eq!(order.assignment.session, session, "{flow} starts by another session's order");
         assert!(token.same_owner(order.assignment.token), "{flow} starts under {token}, not its order's");
         self.uses(flow, token);
@@ -64,8 +64,7 @@ impl Rules {
         );
     }
 
-    /// invariant: fresh_tokens. Each start and each closing of a flow has a greater token than the
-    /// one before.
+    /// invariant: fresh_tokens. Each start and each fence update of a flow uses a greater token than the previous one.
     pub(crate) fn uses(&mut self, flow: &FlowId, token: Token) {
         let before = self.used.insert(flow.clone(), token);
         assert!(before < Some(token), "{flow}: {token} after {before:?}");
@@ -77,42 +76,45 @@ impl Rules {
         pipeline.halt_by = Some(pipeline.halt_by.map_or(by, |former| former.min(by)));
     }
 
-    /// invariant: quiet_hands. Nobody closes, gives away or lets go what still runs.
+    /// invariant: quiet_hands. The node never raises the fence of a flow, hands it over or releases it while its
+    /// pipeline is still running.
     pub(crate) fn lets_go(&mut self, flow: &FlowId) {
         let former = self.pipelines.remove(flow);
-        assert!(former.is_none_or(|former| self.may_be_given_up(&former)), "{flow} is let go while it runs");
+        assert!(former.is_none_or(|former| self.may_be_given_up(&former)), "{flow} is released while it is running");
     }
 
-    /// It was to be gone for so long that it is taken for stuck; its sink keeps it out.
+    /// Returns true if the pipeline may be abandoned: it is so overdue that it counts as stuck, and its sink fences it
+    /// off.
     fn may_be_given_up(&self, pipeline: &Pipeline) -> bool {
         let stuck = pipeline.halt_by.is_some_and(|by| by.after(STUCK_AFTER) <= self.now);
         stuck && !is_strict(&pipeline.order)
     }
 
-    /// invariant: clean_lives. A session is opened, or ended, only when nothing runs.
+    /// invariant: clean_lives. A session is only opened or closed while no pipeline is running.
     pub(crate) fn begins_or_ends(&mut self) {
         let mut still = std::mem::take(&mut self.pipelines);
         still.retain(|_, pipeline| !self.may_be_given_up(pipeline));
         assert!(still.is_empty(), "these still run: {still:?}");
     }
 
-    /// invariant: no_needless_end. A process ends itself only for a strict flow that did not end in
-    /// time while the session is not live.
+    /// invariant: no_needless_end. The process only aborts for a strict flow that failed to stop in time while the
+    /// session is not live.
     pub(crate) fn aborts(&self, now: Moment, flow: &FlowId) {
         let pipeline = self.pipelines.get(flow).unwrap_or_else(|| panic!("{flow} does not run"));
-        assert!(is_strict(&pipeline.order), "{flow} is kept out by its sink");
-        assert!(self.not_live_since.is_some(), "the session is live");
+        assert!(is_strict(&pipeline.order), "aborted for {flow}, although its sink fences it off");
+        assert!(self.not_live_since.is_some(), "aborted although the session is live");
         assert!(pipeline.halt_by.is_some_and(|by| by < now), "{flow} still has time: {pipeline:?}");
     }
 
-    /// The process has gone, and with it all that ran.
+    /// Resets the state after the process has exited, along with all of its pipelines.
     pub(crate) fn starts_over(&mut self) {
         *self = Rules { used: std::mem::take(&mut self.used), ..Rules::default() };
     }
 
-    /// After a step.
-    /// invariant: self_fencing. Once a node knows that its session is doubtful its strict flows are
-    /// told to end within the stop budget; once it is lost, all are.
+    /// Checks the invariant that must hold after each step.
+    ///
+    /// invariant: self_fencing. Once a node knows that its session is unconfirmed, it orders its strict flows to stop
+    /// within the stop budget. Once the session is lost, it does so for all flows.
     pub(crate) fn hold(&self) {
         let budget = Timing::default().stop_budget;
         for (flow, pipeline) in &self.pipelines {

@@ -1,5 +1,5 @@
-//! A world for one node: a store that judges guards, sinks with fences, pipelines, a coordinator
-//! and other nodes, all of them as slow, forgetful and disorderly as they are told to be.
+//! A simulated environment for one node: a store that evaluates guards, sinks with fences, pipelines, a coordinator and
+//! other nodes. The test controls how they delay, lose and reorder messages.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -21,15 +21,15 @@ use super::rules::Rules;
 
 const FLOWS: u8 = 4;
 const STEP: u64 = 100;
-/// Long enough for the longest backoff, and for a node that leaves to give up.
+/// The length of the recovery phase, in milliseconds. It covers the longest backoff and the timeouts of a shutdown.
 const PEACE: u64 = 60_000;
 
-/// What can befall a node.
+/// An event that the test can inflict on the node.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Deed {
     Pass(u64),
     Freeze(u64),
-    /// The watch brings so many words.
+    /// The watch delivers this many events.
     Hear(u8),
     BreakWatch,
     Answer {
@@ -40,7 +40,7 @@ pub(crate) enum Deed {
         which: u8,
         how: u8,
     },
-    /// The coordinator changes its mind about a flow.
+    /// The coordinator changes a flow's order.
     Order {
         flow: u8,
         what: u8,
@@ -48,11 +48,11 @@ pub(crate) enum Deed {
     Expire,
     Store(bool),
     Sink(bool),
-    /// None: nothing after all.
+    /// Requests a shutdown, with the value of `alone`. `None` does nothing.
     Leave(Option<bool>),
 }
 
-/// Something that the node waits for.
+/// A request from the node that has not been responded to yet.
 #[derive(Debug)]
 enum Question {
     Open { sent: Moment },
@@ -74,11 +74,11 @@ pub(crate) struct World {
     machine: NodeMachine,
     rules: Rules,
     revision: u64,
-    /// As the store knows it.
+    /// The node's session according to the store.
     session: Option<SessionId>,
     orders: BTreeMap<FlowId, (Arc<InboxOrder>, Revision)>,
     epochs: BTreeMap<FlowId, u64>,
-    /// What the watch has not yet brought.
+    /// The events that the watch has not delivered yet.
     inputs: VecDeque<Input>,
     fences: BTreeMap<FlowId, Token>,
     questions: Vec<Question>,
@@ -150,7 +150,7 @@ impl World {
         }
     }
 
-    /// A new watch lists what there is; what was on its way is lost.
+    /// Restarts the watch with a full listing. Undelivered events are lost.
     fn break_watch(&mut self) {
         self.inputs.clear();
         self.inputs.push_back(Input::InboxBegin);
@@ -170,10 +170,10 @@ impl World {
     fn tell(&mut self, input: Input) {
         self.rules.time_is(self.now);
         let effects = self.machine.step(self.now, input);
-        assert!(!self.rules.has_left || effects.is_empty(), "after the end: {effects:?}");
+        assert!(!self.rules.has_left || effects.is_empty(), "effects after shutdown: {effects:?}");
         for effect in effects {
             if let Effect::Abort(flow) = effect {
-                return self.abort(&flow); // Nobody is left to do the rest.
+                return self.abort(&flow); // The process is gone, so the other effects are dropped.
             }
             self.perform(effect);
         }
@@ -216,7 +216,7 @@ impl World {
         }
     }
 
-    /// The process ends, and a new one begins.
+    /// Simulates the process exiting and a new one starting.
     fn abort(&mut self, flow: &FlowId) {
         self.rules.aborts(self.now, flow);
         self.rules.starts_over();
@@ -231,7 +231,7 @@ impl World {
 
     fn ask_once(&mut self, question: Question) {
         let same = |q: &Question| std::mem::discriminant(q) == std::mem::discriminant(&question);
-        assert!(!self.questions.iter().any(same), "asked twice: {question:?}");
+        assert!(!self.questions.iter().any(same), "duplicate request: {question:?}");
         self.questions.push(question);
     }
 
@@ -240,9 +240,9 @@ impl World {
         self.questions.push(Question::Commit { flow, revision, kind });
     }
 
-    // --- answers -------------------------------------------------------------------------------
+    // --- responses -----------------------------------------------------------------------------
 
-    /// `how` 0 is as good as it gets; the greater, the worse.
+    /// Responds to one pending request. A `how` of 0 means success, and higher values select worse outcomes.
     fn answer(&mut self, which: u8, how: u8) {
         if self.questions.is_empty() {
             return;
@@ -314,7 +314,7 @@ impl World {
 
     fn commit(&mut self, flow: &FlowId, kind: Kind) {
         if let Kind::Conclude(token) = kind {
-            // invariant: stopped_means_stopped. A verdict is written under a fence that holds.
+            // invariant: stopped_means_stopped. A stop record is only written once the fence has been raised.
             assert!(self.fences.get(flow) >= Some(&token), "{flow} concluded at {token}: {:?}", self.fences.get(flow));
         }
         if kind == Kind::HandOver {
@@ -323,7 +323,7 @@ impl World {
         self.take(flow);
     }
 
-    /// The next holder claims the fence.
+    /// Simulates the next holder claiming the fence.
     fn run_elsewhere(&mut self, flow: &FlowId) {
         let token = Token::first(1, self.next_epoch(flow));
         self.fences.insert(flow.clone(), token);
@@ -392,12 +392,12 @@ impl World {
                 order.assignment.phase = Phase::Stopping;
                 order.flow.desired = if what < 170 { Desired::Suspended } else { Desired::Terminated };
             }),
-            // It changes its mind.
+            // The coordinator cancels the move or stop.
             0..100 if assignment.purpose == Purpose::Run => self.change(flow, |order| {
                 order.assignment.phase = Phase::Held;
                 order.flow.desired = Desired::Run;
             }),
-            // It did not hand over in time: another has it, and perhaps it comes back at once.
+            // The node did not hand over in time, so the flow is reassigned. It may come straight back.
             200.. => {
                 self.run_elsewhere(flow);
                 match what {
@@ -449,9 +449,9 @@ impl World {
         }
     }
 
-    // --- peace ---------------------------------------------------------------------------------
+    // --- recovery ------------------------------------------------------------------------------
 
-    /// Nothing fails any more, and everything is answered at once.
+    /// Runs the recovery phase, in which nothing fails and every request gets an immediate response.
     pub(crate) fn make_peace(&mut self) {
         (self.store, self.sink) = (true, true);
         for _ in 0..PEACE / STEP {
@@ -460,7 +460,7 @@ impl World {
         }
     }
 
-    /// The store and the sinks are away and stay away; only pipelines still end when told to.
+    /// Runs with the store and the sinks permanently down. Pipelines still exit when they are ordered to.
     pub(crate) fn break_for_good(&mut self) {
         (self.store, self.sink) = (false, false);
         for _ in 0..PEACE / STEP {
@@ -483,10 +483,10 @@ impl World {
                 return;
             }
         }
-        panic!("it does not come to rest: {:?}", self.questions);
+        panic!("the node does not become idle: {:?}", self.questions);
     }
 
-    /// The coordinator gives a new session what the old one had.
+    /// Simulates the coordinator assigning the old session's flows to the new session.
     fn renew_orders(&mut self) {
         let Some(session) = self.session.filter(|_| !self.leaving) else { return };
         let old = self.orders.iter().filter(|(_, (order, _))| order.assignment.session != session);
@@ -497,15 +497,15 @@ impl World {
         }
     }
 
-    /// invariant: healing. In peace every flow that is to run does, every stop is concluded, every
-    /// move handed over; a node that leaves has left; and a node at rest only renews.
+    /// invariant: healing. After recovery, every flow that should run is running, and every stop and handover has
+    /// completed. A node that was shutting down has exited, and an idle node only renews its session.
     pub(crate) fn must_have_healed(&mut self) {
         if self.leaving {
             self.must_have_left();
-            assert_eq!(self.session, None, "its session outlives it");
+            assert_eq!(self.session, None, "the node exited without closing its session");
             return;
         }
-        let session = self.session.expect("a session in peace");
+        let session = self.session.expect("the node has a session after recovery");
         for (flow, (order, _)) in &self.orders {
             let (flows, told) = (self.machine.flows(), &order.assignment);
             assert_eq!(
@@ -515,7 +515,7 @@ impl World {
             );
             let pipeline = self.rules.pipelines.get(flow).unwrap_or_else(|| panic!("{flow} does not run: {flows:?}"));
             assert!(pipeline.open && pipeline.halt_by.is_none(), "{flow}: {pipeline:?}");
-            assert_eq!(pipeline.order.flow.restarts, order.flow.restarts, "{flow} has not heard of its restart");
+            assert_eq!(pipeline.order.flow.restarts, order.flow.restarts, "{flow} was not restarted");
             assert!(
                 matches!(flows[flow].stage, Stage::Running { open_since: Some(_), .. }),
                 "{flow}: {:?}",
@@ -528,11 +528,11 @@ impl World {
             self.pass(STEP);
             self.answer_everything();
         }
-        assert_eq!(self.asked_lately, 0, "a node at rest asks for nothing but its renewal");
+        assert_eq!(self.asked_lately, 0, "an idle node only renews its session");
     }
 
     pub(crate) fn must_have_left(&self) {
-        assert!(self.machine.has_left(), "it has not left: {:?}", self.machine.flows());
+        assert!(self.machine.has_left(), "the node has not shut down: {:?}", self.machine.flows());
     }
 
     // --- many flows ----------------------------------------------------------------------------
@@ -553,7 +553,7 @@ impl World {
         assert_eq!(self.rules.pipelines.len(), count);
     }
 
-    /// So many ticks of a live node, without this world's own book-keeping.
+    /// Sends `ticks` ticks to a live, idle node, bypassing the simulation's own bookkeeping.
     pub(crate) fn rest(&mut self, ticks: usize) {
         for _ in 0..ticks {
             self.now = self.now.after(Duration::from_millis(50));
@@ -564,13 +564,13 @@ impl World {
                         self.machine.step(self.now, Input::Renewed { sent: self.now, committed });
                     }
                     Effect::Validity(_) => (),
-                    other => panic!("not at rest: {other:.60}"),
+                    other => panic!("unexpected effect from an idle node: {other:.60}"),
                 }
             }
         }
     }
 
-    /// How much the node asks for when its watch lists the same once more.
+    /// Lists the same orders again, and returns the number of effects that this causes.
     pub(crate) fn list_again(&mut self) -> u64 {
         self.asked_lately = 0;
         self.rules.session = self.session.map(|session| (session, self.now.after(Duration::from_secs(1))));

@@ -1,4 +1,5 @@
-//! Runs the transcripts in `catalog/*.txt`: what a source answers and people do, and what the reconciler writes.
+//! Runs the transcripts in `catalog/*.txt`. Each one scripts a row source and a user's actions, and records what the
+//! reconciler writes.
 
 mod world;
 

@@ -1,4 +1,5 @@
-//! A store, a source and flows that do at once what they are told. A flow runs unless its port is 2.
+//! A simulated store, row source and flows, all of which react instantly. A flow runs successfully unless its port is
+//! 2.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -25,7 +26,7 @@ pub(crate) struct World {
     /// The catalog that commands refer to.
     name: CatalogName,
     sources: BTreeMap<CatalogName, RowSource>,
-    /// The reader dies right after its next commit.
+    /// Whether the reconciler crashes right after its next commit.
     is_doomed: bool,
     statuses: BTreeMap<CatalogName, CatalogStatus>,
     said: Vec<String>,
@@ -33,9 +34,10 @@ pub(crate) struct World {
 
 #[derive(Default)]
 struct RowSource {
-    /// A row is `PORT`, `PORT+LABEL`, `PORT/KEY`, `PORT/PARAM=VALUE`, `bad`, `nameless`, or `invalid` for a misspelt id.
+    /// The rows by number. A row is `PORT`, `PORT+LABEL`, `PORT/KEY`, `PORT/PARAM=VALUE`, `bad`, `nameless`, or
+    /// `invalid` for a malformed ID.
     rows: BTreeMap<u32, String>,
-    /// `answers`, `fails` or `stalls`.
+    /// How the source responds to a read: `answers`, `fails` or `stalls`.
     manner: String,
 }
 
@@ -56,7 +58,7 @@ fn document(number: u32, row: &str) -> Document {
     serde_json::from_value(flow).unwrap()
 }
 
-/// `3`, or `3-7`.
+/// Parses a number such as `3`, or an inclusive range such as `3-7`.
 fn numbers(text: &str) -> impl Iterator<Item = u32> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     first.parse().unwrap()..=last.parse().unwrap()
@@ -192,7 +194,7 @@ impl World {
         answers.into_iter().for_each(|answer| self.step(answer));
     }
 
-    /// None if the read never ends.
+    /// Returns the result of reading the catalog's source, or `None` if the read never completes.
     fn listing(&self, catalog: &CatalogName) -> Option<Result<Listing, String>> {
         let (source, mut listing) = (&self.sources[catalog], Listing::default());
         for (number, row) in &source.rows {

@@ -1,6 +1,6 @@
-//! First chaos, then peace: whatever nodes, watches, commits and people do, nothing forbidden is
-//! written (the world checks every write); and when all is well again, every flow is soon where it
-//! should be and nothing more is written.
+//! A randomised test that injects faults and then lets the cluster recover. Whatever nodes, watches, commits and users
+//! do, no invalid write may happen (the simulated cluster checks every write). After recovery, every flow must soon be
+//! in the right place, and writes must cease.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ const NODES: u64 = 4;
 const FLOWS: u64 = 12;
 const SEEDS: u64 = 400;
 const DEEDS: usize = 120;
-/// The last node takes no more than so many.
+/// The capacity of the last node.
 const SMALL: u64 = 2;
 
 struct Episode {
@@ -96,7 +96,7 @@ impl Episode {
         self.command(&command);
     }
 
-    /// Everybody is well, and everything that was said arrives.
+    /// Heals all faults and waits until all pending events have been delivered.
     fn peace(&mut self) {
         for n in 1..=NODES {
             let node = format!("n{n}");
@@ -111,7 +111,7 @@ impl Episode {
             self.command(&format!("hear {node}"));
             self.command(&format!("uncordon {node}"));
         }
-        // What is left of the mishaps, and one round for each step that a flow may have before it.
+        // Allow enough rounds for the remaining injected faults, plus one for each step that a flow may still need.
         for _ in 0..12 {
             self.command("wait 1100");
             self.command("holders");
@@ -120,7 +120,7 @@ impl Episode {
 
     fn check_peace(&mut self) {
         let quiet = self.command("wait 12000") + self.command("holders");
-        assert_eq!(quiet, 0, "something is still written at rest");
+        assert_eq!(quiet, 0, "the coordinator still writes in a steady state");
         let store = self.world.store();
         let mut loads = vec![0; NODES as usize];
         for records in Records::all(store) {
@@ -130,17 +130,17 @@ impl Episode {
             if let (Lifecycle::Running { node, .. }, Some(a)) = (lifecycle, records.assignment) {
                 assert_eq!((&a.value.phase, a.value.purpose), (&Phase::Held, Purpose::Run));
                 assert_eq!(store.session(&node), Some::<SessionId>(a.value.session));
-                // What a person placed stays where it is; the rest makes up for it if it can.
+                // Pinned flows count too. They stay where they are, and the other flows compensate if they can.
                 let number: usize = node.as_str()[1..].parse().unwrap();
                 loads[number - 1] += 1;
             }
         }
         let asked = store.assignments.values().any(|a| a.value.why == Why::Asked);
-        // The others make up for a node that is full.
+        // Ignore the last node if it is full, because the other nodes then have to hold more.
         let small = loads.pop().filter(|small| *small < SMALL);
         loads.extend(small);
         let differ = loads.iter().max().unwrap() - loads.iter().min().unwrap();
-        assert!(asked || differ <= 1, "uneven at rest: {loads:?}");
+        assert!(asked || differ <= 1, "unbalanced in a steady state: {loads:?}");
     }
 }
 

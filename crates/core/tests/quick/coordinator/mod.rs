@@ -1,4 +1,4 @@
-//! Runs the transcripts in `coordinator/*.txt`: commands in, what happened out.
+//! Runs the transcripts in `coordinator/*.txt`, which list commands and their expected output.
 
 mod chaos;
 mod scale;

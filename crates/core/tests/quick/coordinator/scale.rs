@@ -1,4 +1,4 @@
-//! Claims about numbers, on the same small world.
+//! Checks the number of commits and moves for large numbers of flows, using the same simulated cluster.
 
 use super::world::World;
 
@@ -15,7 +15,7 @@ fn ten_thousand_flows_take_two_hundred_and_fifty_commits_and_none_at_rest() {
     assert_eq!(commits(&world.command("quietly flow f00001..f10000")), 250);
     assert_eq!(commits(&world.command("quietly wait 11000")), 0);
     assert_eq!(world.command("loads"), ["n1 3334, n2 3333, n3 3333"]);
-    // A third of them at once: as few commits as will hold them.
+    // A third of the flows fail over at once, in the minimum number of commits.
     assert_eq!(commits(&world.command("quietly die n3")), 84);
     assert_eq!(world.command("loads"), ["n1 5000, n2 5000"]);
 }
@@ -29,7 +29,7 @@ fn a_joining_node_is_filled_by_the_fewest_moves_a_few_at_a_time() {
     let mut handed_over = 0;
     for _ in 0..20 {
         let under_way = world.leaving();
-        assert!(under_way <= 64, "{under_way} on their way to one node");
+        assert!(under_way <= 64, "{under_way} concurrent moves to one node");
         handed_over += under_way;
         world.command("quietly holders");
     }

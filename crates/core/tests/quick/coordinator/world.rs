@@ -1,5 +1,5 @@
-//! A small cluster to tell stories about: a store that judges guards, nodes that do as they are
-//! told unless they are frozen, and the real coordinator machines.
+//! A small simulated cluster for the transcripts. It has a store that evaluates guards, nodes that follow their orders
+//! unless they are frozen, and the real coordinator state machines.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -25,47 +25,47 @@ use tenure_core::{
     token::{Holder, Token},
 };
 
-/// Time passes in steps of this length.
+/// The simulated clock advances in steps of this length.
 const STEP: Duration = Duration::from_millis(50);
-/// After each command the world goes on until nothing happens for so many steps.
+/// After each command, the simulation runs until nothing has happened for this many steps.
 const QUIET_STEPS: usize = 3;
-/// And no longer than this: with a watch that lags, something may go on for ever.
+/// Maximum number of steps after a command. With a lagging watch, the simulation may never become idle.
 const SETTLE_STEPS_MAX: usize = 400;
 
-/// See the module's head.
+/// The simulated cluster. See the module documentation.
 pub(crate) struct World {
     now: Moment,
     revision: u64,
     store: ClusterState,
     coordinators: BTreeMap<NodeName, Watcher>,
     frozen: BTreeSet<NodeName>,
-    /// What is on its way to the machines.
+    /// The inputs that are waiting to be delivered to the coordinators.
     inputs: VecDeque<(NodeName, Input)>,
-    /// What becomes of the next commits.
+    /// The faults to inject into the next commits.
     mishaps: VecDeque<Mishap>,
-    /// Flows trade places: one goes beyond the limit.
+    /// Whether flows swap places in this test, which allows a node to exceed its capacity.
     trades: bool,
     said: Vec<String>,
 }
 
 struct Watcher {
     machine: Coordinator,
-    /// What its watch has not delivered, because it lags.
+    /// The undelivered events, while this coordinator's watch is lagging.
     behind: Option<Vec<WatchEvent<Fact>>>,
 }
 
 #[derive(Clone, Copy)]
 enum Mishap {
-    /// It happens, and the answer is lost.
+    /// The commit is applied, but its response is lost.
     AnswerLost,
-    /// It does not happen, and nobody knows.
+    /// The commit is not applied, and the coordinator cannot tell.
     CommitLost,
-    /// The store says that it takes no writes.
+    /// The store responds that it is not accepting writes.
     Unavailable,
 }
 
 impl World {
-    /// An empty cluster.
+    /// Creates an empty cluster.
     pub(crate) fn new() -> World {
         let cluster = ClusterRecord { id: "story".to_owned(), lineage: 1, loss: None };
         let mut store = ClusterState::default();
@@ -83,7 +83,7 @@ impl World {
         }
     }
 
-    /// Carries out one command and returns what happened.
+    /// Executes one command and returns the lines of output that it produced.
     pub(crate) fn command(&mut self, command: &str) -> Vec<String> {
         if let Some(command) = command.strip_prefix("quietly ") {
             let mut said = self.command(command);
@@ -163,24 +163,24 @@ impl World {
         self.said.push(line.into());
     }
 
-    /// What the store holds.
+    /// Returns the contents of the store.
     pub(crate) fn store(&self) -> &ClusterState {
         &self.store
     }
 
-    /// How many flows are to be handed over.
+    /// Returns the number of flows that are being handed over.
     pub(crate) fn leaving(&self) -> usize {
         self.store.assignments.values().filter(|a| matches!(a.value.phase, Phase::Leaving { .. })).count()
     }
 
-    /// True if that node's watch is behind, because it lags or the node is frozen.
+    /// Returns true if the node's watch is behind, because it is lagging or the node is frozen.
     pub(crate) fn is_behind(&self, name: &str) -> bool {
         self.coordinators.get(&node(name)).is_some_and(|watcher| watcher.behind.is_some())
     }
 
     // --- the store ---------------------------------------------------------------------------
 
-    /// One commit: everything in it shares one revision, and every watch hears of it.
+    /// Applies one commit. All of its changes share one revision, and are sent to every watch.
     fn put(&mut self, facts: Vec<Unstamped>) -> Revision {
         self.revision += 1;
         let at = Revision(self.revision);
@@ -202,8 +202,8 @@ impl World {
         at
     }
 
-    /// Whatever happens: no node gets more than it takes, with all that it has not let go of. Only one of those
-    /// that trade places may.
+    /// Invariant: a node never exceeds its capacity, counting every flow that it has not released yet. The only
+    /// exception is a test in which flows swap places.
     fn check_room(&self, fact: &Fact) {
         let Fact::Assignment(_, Some(now)) = fact else { return };
         let (node, session) = (&now.value.node, now.value.session);
@@ -215,10 +215,14 @@ impl World {
             self.store.flows.get(id).filter(|_| there).map(|flow| flow.value.weight())
         };
         let weight: u64 = self.store.assignments.iter().filter_map(has).sum();
-        assert!(!gets || weight <= capacity || self.trades, "{node} takes {capacity} and has {weight}: {}", now.value);
+        assert!(
+            !gets || weight <= capacity || self.trades,
+            "{node} has capacity {capacity} but holds {weight}: {}",
+            now.value
+        );
     }
 
-    /// Whatever happens: a flow's epoch never falls, and another owner has a greater one.
+    /// Invariant: a flow's epoch never decreases, and a new owner has a greater epoch.
     fn check_epochs(&self, fact: &Fact) {
         let Fact::Assignment(id, now) = fact else { return };
         let now = &now.as_ref().expect("assignments outlive their flows").value;
@@ -228,8 +232,8 @@ impl World {
         assert!(same_owner || now.token.epoch == before.token.epoch + 1, "{id}: {before} then {now}");
     }
 
-    /// Whatever happens: a strict flow is taken from nobody who may read and whose session lives,
-    /// and a flow is not called stopped while somebody may run it, nor before its fence is raised.
+    /// Invariant: a strict flow is never taken from a holder that may be reading it and whose session is live. A flow
+    /// is never recorded as stopped while a node may be running it, or before its fence has been raised.
     fn check_write(&self, write: &Write) {
         let Some(before) = self.store.assignments.get(&write.flow).map(|before| &before.value) else { return };
         let held = before.is_out() && self.store.is_live(&before.node, before.session);
@@ -292,7 +296,7 @@ impl World {
         true
     }
 
-    /// Everything arrives, in the order in which it was said.
+    /// Delivers all queued inputs in order.
     fn deliver(&mut self) {
         while let Some((name, input)) = self.inputs.pop_front() {
             self.step(&name, input);
@@ -423,7 +427,7 @@ impl World {
         self.reread(&name)
     }
 
-    /// The watch begins anew, with a list. What it had not delivered is void.
+    /// Restarts the node's watch with a full listing, discarding any undelivered events.
     fn reread(&mut self, name: &NodeName) -> bool {
         let list = all(&self.store).into_iter().map(WatchEvent::Has);
         let told = [WatchEvent::Begin].into_iter().chain(list).chain([WatchEvent::Ready(Revision(self.revision))]);
@@ -437,7 +441,7 @@ impl World {
         self.tell(name, Input::Session(session))
     }
 
-    /// `f1..f9`, or names with commas.
+    /// Creates or updates flows. `names` is a range such as `f1..f9`, or a comma-separated list.
     fn flows(&mut self, names: &str, options: &[&str]) -> bool {
         let facts = each(names).into_iter().map(|id| {
             let flow = document(&id, options);
@@ -452,7 +456,7 @@ impl World {
 
     fn want(&mut self, names: &str, change: impl Fn(&mut Flow)) -> bool {
         let facts = each(names).into_iter().map(|id| {
-            // As the API does: a wish is a part of the request that made it, and of no later one.
+            // As in the API, any later change to the flow clears an earlier move request.
             let mut flow = Flow { requested_node: None, ..Flow::clone(&self.store.flows[&id].value) };
             change(&mut flow);
             Unstamped::Flow(id, Arc::new(flow))
@@ -473,7 +477,7 @@ impl World {
         true
     }
 
-    /// The servers find its process gone, or hear it again. A suspect has no office.
+    /// Sets or clears the servers' suspicion of a node. A suspected node loses coordinator leadership.
     fn suspect(&mut self, name: &NodeName, suspected: bool) -> bool {
         let record = Node { suspected, ..Node::clone(&self.store.nodes[name].value) };
         let mut facts = vec![Unstamped::Node(name.clone(), Some(record))];
@@ -484,7 +488,7 @@ impl World {
         true
     }
 
-    /// The session ends, and what hung on it goes with it.
+    /// Ends the node's session, and deletes the records that are attached to its lease.
     fn expire(&mut self, name: &NodeName) -> bool {
         let mut facts = vec![Unstamped::Node(name.clone(), None)];
         if self.store.office.as_ref().is_some_and(|office| office.value.node == *name) {
@@ -505,7 +509,7 @@ impl World {
         true
     }
 
-    /// The whole process stands still, its coordinator included.
+    /// Freezes the node's entire process, including its coordinator.
     fn freeze(&mut self, name: NodeName) -> bool {
         if let Some(watcher) = self.coordinators.get_mut(&name) {
             watcher.behind.get_or_insert_default();
@@ -523,7 +527,7 @@ impl World {
         false
     }
 
-    /// Every node that is not frozen does what it was told, flow by flow.
+    /// Makes every node that is not frozen carry out its orders, one flow at a time.
     fn holders(&mut self) -> bool {
         let flows: Vec<FlowId> = self.store.assignments.keys().cloned().collect();
         for id in flows {
@@ -572,7 +576,7 @@ impl World {
         self.put(vec![Unstamped::Assignment(id.clone(), released)]);
     }
 
-    /// The holders let go of flows that nobody took over, as at the end of their leaving.
+    /// Makes the holders release these flows, as they do at the end of a shutdown if no other node took over.
     fn let_all_go(&mut self, names: &str) -> bool {
         for id in each(names) {
             let assignment = Assignment::clone(&self.store.assignments[&id].value);
@@ -620,7 +624,7 @@ impl World {
     }
 }
 
-/// A record that has no revision yet.
+/// A record that has not been given a revision yet.
 enum Unstamped {
     Flow(FlowId, Arc<Flow>),
     FlowGone(FlowId),
@@ -691,7 +695,8 @@ fn each(names: &str) -> Vec<FlowId> {
     names.iter().map(|name| FlowId::new(name).unwrap()).collect()
 }
 
-/// Fenced by its sink unless `strict` is said; strict all the same with `one-reader`.
+/// Builds a flow with a fenced sink. The option `strict` selects a sink without a fence, and `one-reader` makes the
+/// flow strict despite its fence.
 fn document(id: &FlowId, options: &[&str]) -> Flow {
     let mut json = serde_json::json!({
         "id": id.as_str(),
@@ -712,7 +717,7 @@ fn document(id: &FlowId, options: &[&str]) -> Flow {
     Flow::new(serde_json::from_value(json).unwrap())
 }
 
-/// What the stories rely on.
+/// Checks the name ranges and formats that the transcripts rely on.
 #[test]
 fn names_and_tokens_of_the_stories() {
     assert_eq!(each("f08..f10").iter().map(ToString::to_string).collect::<Vec<_>>(), ["f08", "f09", "f10"]);

@@ -1,4 +1,4 @@
-//! A node machine in a harness, and somebody who plays the world to it.
+//! A test harness that drives a node state machine and plays the part of the store, the pipelines and the sinks.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -12,35 +12,35 @@ use tenure_core::{
     token::Token,
 };
 
-/// How often the node looks at the time, as its shell does.
+/// Interval between ticks, which the harness sends just as the real runtime does.
 const TICK: Duration = Duration::from_millis(50);
 
-/// Who answers what the node asks of the store's leases.
+/// Determines how the harness responds to the node's session renewals.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Renewals {
-    /// The story does.
+    /// The transcript supplies each response.
     ByHand,
-    /// At once, and neither the question nor the answer is told.
+    /// Each renewal is acknowledged immediately. Neither the request nor the response is printed.
     Answered,
-    /// Nobody; each fails when its time is over. Not told.
+    /// Each renewal times out. Nothing is printed.
     Unanswered,
 }
 
-/// See the module's head.
+/// The test harness. See the module documentation.
 pub(crate) struct Harness {
     now: Moment,
     machine: NodeMachine,
     revision: u64,
-    /// What is in the inbox, as the store has it.
+    /// The contents of the node's inbox in the store.
     inbox: BTreeMap<FlowId, (InboxOrder, Revision)>,
-    /// The watch brings nothing.
+    /// Whether the inbox watch is stalled and delivers no events.
     stalled: bool,
     renewals: Renewals,
     asked_at: Moment,
     renewal_fails_at: Option<Moment>,
-    /// Pipelines, fences and commits do at once what they are asked to.
+    /// Whether pipelines, fence updates and commits succeed immediately, without a command.
     obedient: bool,
-    /// What each flow was last asked for.
+    /// The node's latest requests for each flow.
     asked: BTreeMap<FlowId, Asked>,
     said: Vec<String>,
 }
@@ -77,13 +77,13 @@ impl Harness {
         shortened(std::mem::take(&mut self.said))
     }
 
-    /// Every command there is.
+    /// Executes one transcript command. This function lists all available commands.
     pub(crate) fn obey(&mut self, command: &str) {
         match command.split_whitespace().collect::<Vec<_>>().as_slice() {
-            // Time.
+            // Commands that advance the clock.
             ["wait", span] => self.wait(self.now.after(parsed_span(span))),
             ["freeze", span] => self.freeze(parsed_span(span)),
-            // The session.
+            // Commands for the session.
             ["up"] => self.up(),
             ["opened"] => self.opened(),
             ["not", "opened"] => self.tell(Input::SessionFailed),
@@ -94,9 +94,9 @@ impl Harness {
             ["renewals", "by", "hand"] => self.renewals = Renewals::ByHand,
             ["renewals", "answered"] => self.renewals = Renewals::Answered,
             ["renewals", "unanswered"] => self.renewals = Renewals::Unanswered,
-            // Orders.
+            // Commands that change orders.
             ["give", flows, how @ ..] => each(flows).for_each(|flow| self.give(&flow, how)),
-            // Another node's flow is to be closed here.
+            // Orders this node to raise the fence of a flow that another node ran.
             ["close", flow] => self.give(flow, &["closing", "epoch", "3"]),
             ["move", flow, "to", to] => self.change(flow, |order| order.assignment.phase = leaving_to(to)),
             ["keep", flow] => self.change(flow, |order| order.assignment.phase = Phase::Held),
@@ -112,7 +112,7 @@ impl Harness {
             ["weigh", flow, weight] => self.change(flow, |order| weigh(order, weight.parse().unwrap())),
             ["revert", flow] => self.change(flow, revert),
             ["take", flows] => each(flows).for_each(|flow| self.take(&flow)),
-            // The watch.
+            // Commands for the inbox watch.
             ["stalled"] => self.stalled = true,
             ["hear"] => self.hear(),
             ["begin"] => self.tell(Input::InboxBegin),
@@ -120,19 +120,19 @@ impl Harness {
             ["ready"] => self.tell(Input::InboxReady(Revision(self.revision))),
             ["ready", "at", revision] => self.tell(Input::InboxReady(Revision(revision.parse().unwrap()))),
             ["elsewhere", "commits"] => self.revision += 1,
-            // Pipelines.
+            // Commands for pipelines.
             ["obedient"] => self.obedient = true,
             ["by", "hand"] => self.obedient = false,
             ["running", flows] => each(flows).for_each(|flow| self.running(&id(&flow))),
             ["exit", flows, how @ ..] => each(flows).for_each(|flow| self.exit(&id(&flow), exit(how))),
             ["late", "exit", flow, token] => self.tell(Input::Exited(id(flow), parsed_token(token), Exit::Stopped)),
-            // Sinks.
+            // Commands for sinks.
             ["left", "fenced", flow] => self.left_fenced(&id(flow)),
             ["closed", flow, how @ ..] => self.closed(&id(flow), how),
             ["looked", flow, "silence"] => self.tell(Input::Looked(id(flow), FenceLook::Silence)),
             ["looked", flow, "none"] => self.tell(Input::Looked(id(flow), FenceLook::Fence(None))),
             ["looked", flow, token] => self.tell(Input::Looked(id(flow), FenceLook::Fence(Some(parsed_token(token))))),
-            // Commits.
+            // Commands that deliver commit results.
             ["committed", flow, "done"] => self.done(&id(flow)),
             ["committed", flow, "and", "forgotten"] => self.done_unheard(&id(flow)),
             ["committed", flow, answer] => self.committed(&id(flow), parsed_answer(answer)),
@@ -140,12 +140,12 @@ impl Harness {
                 let at = Revision(revision.trim_start_matches('r').parse().unwrap());
                 self.tell(Input::Committed(id(flow), at, parsed_answer(answer)));
             }
-            // Leaving.
+            // Commands for shutdown.
             ["leave"] => self.tell(Input::Leave { alone: false }),
             ["leave", "alone"] => self.tell(Input::Leave { alone: true }),
-            // Looking.
+            // Prints the node's state.
             ["show"] => self.show(),
-            _ => panic!("there is no command {command:?}"),
+            _ => panic!("unknown command {command:?}"),
         }
     }
 
@@ -262,13 +262,13 @@ impl Harness {
         }
     }
 
-    /// The process does not run for a while; then it looks at the time.
+    /// Simulates a process that is frozen for `span` and then receives a tick.
     fn freeze(&mut self, span: Duration) {
         self.now = self.now.after(span);
         self.tell(Input::Tick);
     }
 
-    /// A node with a session whose renewals are answered, none of it told.
+    /// Opens a session and acknowledges its renewals from now on, without printing anything.
     fn up(&mut self) {
         self.renewals = Renewals::Answered;
         self.tell(Input::Tick);
@@ -311,7 +311,7 @@ impl Harness {
         self.deliver(Input::InboxAt(Revision(self.revision)));
     }
 
-    /// `give FLOW [strict|closing] [epoch N] [for SESSION]`.
+    /// Handles the command `give FLOW [strict|closing] [epoch N] [for SESSION]`.
     fn give(&mut self, flow: &str, how: &[&str]) {
         let before = self.inbox.get(&id(flow)).map_or(0, |(order, _)| order.assignment.token.epoch);
         let (mut epoch, mut session, mut strict) = (before + 1, self.machine.session(), false);
@@ -327,7 +327,7 @@ impl Harness {
                 other => panic!("give: {other}"),
             }
         }
-        let session = session.expect("a session to give it to");
+        let session = session.expect("the node has a session");
         let mut assignment = Assignment::first(node("n1"), session, 1, purpose, Revision(self.revision), Why::New);
         assignment.token.epoch = epoch;
         assignment.fenced_before.alone = epoch == 1;
@@ -335,7 +335,7 @@ impl Harness {
     }
 
     fn change(&mut self, flow: &str, change: impl FnOnce(&mut InboxOrder)) {
-        let (mut order, _) = self.inbox.get(&id(flow)).expect("an order to change").clone();
+        let (mut order, _) = self.inbox.get(&id(flow)).expect("the flow has an order").clone();
         change(&mut order);
         self.put(&id(flow), order);
     }
@@ -355,11 +355,11 @@ impl Harness {
     }
 
     fn has(&mut self, flow: &FlowId) {
-        let (order, at) = self.inbox.get(flow).expect("an order to list").clone();
+        let (order, at) = self.inbox.get(flow).expect("the flow has an order").clone();
         self.tell(Input::InboxHas(flow.clone(), Arc::new(order), at));
     }
 
-    /// The watch is opened anew and lists what there is.
+    /// Reopens the watch, which lists all current orders.
     fn hear(&mut self) {
         self.stalled = false;
         self.tell(Input::InboxBegin);
@@ -368,7 +368,7 @@ impl Harness {
         self.tell(Input::InboxReady(Revision(self.revision)));
     }
 
-    // --- answers -------------------------------------------------------------------------------
+    // --- responses -----------------------------------------------------------------------------
 
     fn running(&mut self, flow: &FlowId) {
         let Some(token) = self.asked_of(flow).runs else { return self.was_not_asked() };
@@ -401,13 +401,13 @@ impl Harness {
         self.tell(Input::Committed(flow.clone(), at, answer));
     }
 
-    /// The commit takes the order out of the inbox.
+    /// Completes the flow's commit, which removes its order from the inbox.
     fn done(&mut self, flow: &FlowId) {
         self.committed(flow, CommitResult::Done);
         self.take(flow.as_str());
     }
 
-    /// The commit happened, and the node hears nothing of it but by its watch.
+    /// Applies the flow's commit but loses the response, so the node only learns of it from its watch.
     fn done_unheard(&mut self, flow: &FlowId) {
         self.committed(flow, CommitResult::NotNow);
         self.take(flow.as_str());
@@ -417,7 +417,7 @@ impl Harness {
         self.said.push("(nobody asked)".to_owned());
     }
 
-    // --- looking -------------------------------------------------------------------------------
+    // --- output --------------------------------------------------------------------------------
 
     fn show(&mut self) {
         let session = self.machine.session().map_or("no session".to_owned(), |session| session.to_string());
@@ -430,7 +430,7 @@ impl Harness {
     }
 }
 
-/// Of many lines of a kind only the first and the last are told, and how many were between.
+/// Collapses a long run of similar lines into the first, the last, and a count of those in between.
 fn shortened(said: Vec<String>) -> Vec<String> {
     let kind = |line: &String| line.replace(|c: char| c.is_ascii_digit(), "");
     let mut short = Vec::new();
@@ -464,7 +464,7 @@ fn shown(flow: &FlowId, local: &Local) -> String {
     format!("{flow} {stage}{failures}{reason}")
 }
 
-// --- words -------------------------------------------------------------------------------------
+// --- parsing and test data ---------------------------------------------------------------------
 
 fn id(name: &str) -> FlowId {
     FlowId::new(name).unwrap()
@@ -474,7 +474,7 @@ fn node(name: &str) -> NodeName {
     NodeName::new(name).unwrap()
 }
 
-/// `a`, or `a1..a20`.
+/// Expands a flow name such as `a`, or a range such as `a1..a20`.
 fn each(flows: &str) -> impl Iterator<Item = String> + use<> {
     let (name, numbers) = match flows.split_once("..") {
         None => (flows.to_owned(), Vec::new()),
@@ -488,7 +488,7 @@ fn each(flows: &str) -> impl Iterator<Item = String> + use<> {
     alone.into_iter().chain(numbers.into_iter().map(move |nr: u32| format!("{name}{nr}")))
 }
 
-/// A flow into a database; a strict one into standard output, which cannot fence.
+/// Builds a flow that writes to a database or, if `strict`, to standard output, which has no fence.
 fn record(flow: &str, strict: bool) -> Flow {
     let sink = if strict { r#"{"stdout": {}}"# } else { r#"{"sqlite": {"path": "x.db", "table": "t"}}"# };
     let text = format!(
@@ -506,7 +506,7 @@ fn revert(order: &mut InboxOrder) {
     order.flow.document.source.tcp.as_mut().unwrap().address.pop();
 }
 
-/// Another sink, as people change it. What is past goes by the order's own revision here.
+/// Changes the flow's sink, as a user would. The former document is dated by the order's own generation.
 fn re_sink(order: &mut InboxOrder) {
     let document = order.flow.document.clone();
     let until = order.assignment.generation;
@@ -517,7 +517,7 @@ fn re_sink(order: &mut InboxOrder) {
     }
 }
 
-/// And changed back.
+/// Changes the flow's sink back to the original one.
 fn un_sink(order: &mut InboxOrder) {
     let first = order.flow.former_documents[0].document.clone();
     re_sink(order);
@@ -570,6 +570,6 @@ fn parsed_span(span: &str) -> Duration {
     match unit {
         "ms" => Duration::from_millis(number as u64),
         "s" => Duration::from_millis((number * 1000.0) as u64),
-        other => panic!("no unit of time: {other}"),
+        other => panic!("unknown time unit: {other}"),
     }
 }

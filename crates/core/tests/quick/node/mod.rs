@@ -1,6 +1,6 @@
-//! Tells the node machine's stories in `node/*.txt`: lines that start with `> ` are commands (all
-//! of them are listed in `node/harness.rs`), indented lines are what the node asked of the world, the
-//! rest is prose. `UPDATE=1 cargo test` writes what happened into the files instead of comparing.
+//! Runs the node state machine's transcripts in `node/*.txt`. Lines that start with `> ` are commands
+//! (`node/harness.rs` lists them all), indented lines are the node's expected effects, and all other lines are
+//! comments. `UPDATE=1 cargo test` writes the actual output into the files instead of comparing it.
 
 mod harness;
 
