@@ -1,4 +1,4 @@
-//! Whether a message says what somebody waits for.
+//! Matches messages against a condition, such as an `expect` step of a handshake.
 
 use std::fmt;
 
@@ -9,19 +9,19 @@ use super::{
     scan::Raw,
 };
 
-/// What a message says that somebody waits for.
+/// The part of a message that matches a condition.
 pub(crate) struct Found<'m> {
     pub(crate) text: &'m str,
-    /// False if it stands in an array with something else.
+    /// False if the match is in an array together with other elements.
     pub(crate) is_alone: bool,
 }
 
-/// A condition on messages. In an array, one element is enough.
+/// A compiled condition on messages. An array matches if any of its elements does.
 pub(crate) struct Test {
     place: Places,
-    /// None: anything will do but `null`.
+    /// The accepted values. `None` accepts any value except `null`.
     values: Option<Values>,
-    /// True if it is about the message itself.
+    /// Whether the condition applies to the entire message rather than to one of its fields.
     is_whole: bool,
     told: String,
 }
@@ -36,9 +36,9 @@ impl Test {
         }
     }
 
-    /// What fulfils it: the message, or the first element that does.
+    /// Returns the message if it matches, or else its first array element that matches.
     pub(crate) fn find<'m>(&mut self, message: &'m [u8]) -> Option<Found<'m>> {
-        // A NUL may be its end, or a separator, and neither is white space.
+        // A message may end with a NUL or a record separator. JSON does not treat either as white space.
         let text = std::str::from_utf8(message).ok()?.trim_matches(['\0', '\x1e']);
         if self.is_in(text) {
             return Some(Found { text, is_alone: true });
@@ -60,7 +60,7 @@ impl Test {
     fn is_in(&mut self, text: &str) -> bool {
         let text = match self.place.value(text) {
             Ok(value) => value.and_then(plain),
-            // A line of text has nothing but itself.
+            // A line that is not JSON has no fields, so it can only be matched as a whole.
             Err(_) if self.is_whole => Some(text.trim().to_owned()),
             Err(_) => return false,
         };
@@ -74,7 +74,7 @@ impl fmt::Display for Test {
     }
 }
 
-/// What a message has at a place, as text; none if there is nothing, or `null`.
+/// Returns the value at `pointer` in `message` as text, or `None` if the value is missing or `null`.
 pub(crate) fn found(message: &str, pointer: &str) -> Option<String> {
     plain(value(message, &mut Places::of(pointer, Wants::Position))?)
 }

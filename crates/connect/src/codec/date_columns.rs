@@ -7,7 +7,7 @@ use crate::{
     record::{Cell, Rows},
 };
 
-/// The index and the order of each such column.
+/// The index and date order of each column that has a `date_order`.
 #[derive(Debug)]
 pub(super) struct DateColumns(Box<[(usize, DateOrder)]>);
 
@@ -17,7 +17,7 @@ impl DateColumns {
         DateColumns(columns.filter_map(|(at, column)| Some((at, column.date_order()?))).collect())
     }
 
-    /// Rewrites the dates of the last row, also those in an array or a range.
+    /// Rewrites the dates in the last row as ISO 8601, including dates inside an array or a range.
     pub(super) fn rewrite(&self, rows: &mut Rows) -> Result<(), String> {
         for &(column, order) in &self.0 {
             match rows.row(rows.len() - 1).cell(column) {
@@ -42,7 +42,10 @@ fn as_iso(text: &str, order: DateOrder) -> Result<String, String> {
         None => Ok(text.to_owned()),
         Some(Reading::Ambiguous | Reading::Impossible) => {
             let first = if order == DateOrder::Dmy || text.contains('.') { "day" } else { "month" };
-            Err(format!("{:?} is not a date when it is read {first} first", &text[..text.floor_char_boundary(60)]))
+            Err(format!(
+                "{:?} is not a valid date when read with the {first} first",
+                &text[..text.floor_char_boundary(60)]
+            ))
         }
     }
 }

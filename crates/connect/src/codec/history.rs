@@ -7,7 +7,8 @@ use foldhash::quality::FixedState;
 use super::Mark;
 use crate::record::{Cell, Position, Row, Rows};
 
-/// A body or a polled response is remembered as a whole up to this many records, because it may be sent again.
+/// Maximum number of records remembered from one request body or polled response. All of its records are remembered, up
+/// to this limit, because the entire body may be sent again.
 pub(super) const BODY_HISTORY: usize = 65_536;
 
 /// The hashes of a record's position and of its bytes.
@@ -18,7 +19,7 @@ pub(super) struct Fingerprint {
 }
 
 impl Fingerprint {
-    /// `context` is the [`context_of`] the record's message.
+    /// Computes the fingerprint of a record. `context` is the result of [`context_of`] for the record's message.
     pub(super) fn of(mark: &Mark<'_>, record: &[u8], context: u64) -> Fingerprint {
         let hash = |bytes: &[u8]| FixedState::default().hash_one(bytes);
         Fingerprint { position: hash(mark.text.as_bytes()), record: hash(record) ^ context }
@@ -29,8 +30,8 @@ impl Fingerprint {
     }
 }
 
-/// The hash of the values that rows take from around their records, such as a symbol. Objects and arrays are left out,
-/// because they may hold the message's other records.
+/// Hashes the values that rows take from the enclosing message, such as a symbol. Objects and arrays are skipped,
+/// because they may contain the message's other records.
 pub(super) fn context_of(around: &Rows) -> u64 {
     around.iter().flat_map(Row::iter).fold(0, |hash, cell| match cell {
         Cell::Text(text) | Cell::Number(text) => FixedState::default().hash_one((hash, text)),
@@ -39,13 +40,13 @@ pub(super) fn context_of(around: &Rows) -> u64 {
     })
 }
 
-/// How a record resembles the remembered ones.
+/// How closely a record matches the remembered records.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Match {
     None,
-    /// Another record had its position.
+    /// A different record with the same position was kept.
     Position,
-    /// The same bytes were kept.
+    /// A record with the same position and the same bytes was kept.
     Record,
 }
 
@@ -54,7 +55,8 @@ pub(super) enum Match {
 pub(super) struct History {
     current: Generation,
     previous: Generation,
-    /// Those of the message that is being read. Its records are not compared with each other.
+    /// Fingerprints of the message being read. They are held separately so that records of one message are not compared
+    /// with each other.
     message: Vec<Fingerprint>,
 }
 
@@ -62,15 +64,16 @@ pub(super) struct History {
 struct Generation {
     /// The highest position that was kept before this generation began.
     floor: Option<Position>,
-    /// A feed whose positions only rise is never searched, so it pays for no index.
+    /// Fingerprints not yet in `indexed`. The index is built on the first search, so a feed whose positions always
+    /// increase never pays for it.
     unindexed: Vec<Fingerprint>,
     indexed: BTreeSet<Fingerprint>,
-    /// How many fingerprints were added that were not known before.
+    /// The number of added fingerprints that were not already in the history.
     unknown: usize,
 }
 
 impl History {
-    /// Nothing is known of the records at or below `floor`.
+    /// Creates an empty history that knows nothing about the records at or below `floor`.
     pub(super) fn above(floor: Option<Position>) -> History {
         let generation = || Generation { floor: floor.clone(), ..Generation::default() };
         History { current: generation(), previous: generation(), message: Vec::new() }
@@ -90,7 +93,7 @@ impl History {
         self.message.push(print);
     }
 
-    /// The message was not taken after all.
+    /// Discards the fingerprints of the current message, because its records were removed from the batch.
     pub(super) fn cancel_message(&mut self) {
         self.message = Vec::new();
     }
@@ -100,8 +103,8 @@ impl History {
         self.message.shrink_to(16);
     }
 
-    /// Starts a new generation if the current one has learned `size` records, or is full. `highest` is the highest kept
-    /// position. True if it did.
+    /// Starts a new generation if the current one has `size` previously unknown records or is full, and returns whether
+    /// it did. `highest` is the highest position kept so far.
     pub(super) fn rotate_at(&mut self, size: usize, highest: Option<&Position>) -> bool {
         let Generation { unindexed, indexed, unknown, .. } = &self.current;
         let is_due = *unknown >= size || unindexed.len() + indexed.len() >= BODY_HISTORY;

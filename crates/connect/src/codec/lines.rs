@@ -1,4 +1,4 @@
-//! From chunks to lines, whatever the chunks' borders, in bounded memory.
+//! Splits a stream of chunks into lines. Memory use is bounded, and the result does not depend on chunk boundaries.
 
 use std::borrow::Cow;
 
@@ -7,50 +7,52 @@ use memchr::{memchr, memchr2, memrchr3};
 use super::ndjson::{SEPARATOR, is_whole};
 use crate::record::REJECTED_KEEP;
 
-/// One line, without its end.
+/// One line, without its terminator.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum Line<'a> {
-    /// Its bytes; borrowed where it lay within one chunk.
+    /// A line within the length limit. The bytes are borrowed if the line was contained in one chunk.
     Whole(Cow<'a, [u8]>),
-    /// It was longer than allowed; the rest was skipped while it streamed by.
+    /// A line that exceeds the length limit. Only its start is kept.
     Long {
-        /// Its first [`REJECTED_KEEP`] bytes.
+        /// The first [`REJECTED_KEEP`] bytes of the line.
         head: Vec<u8>,
-        /// Its whole length in bytes, a carriage return at its end included.
+        /// The full length of the line in bytes, including a trailing carriage return.
         length: u64,
     },
 }
 
 impl Line<'_> {
-    /// A line of `length` bytes that is too long, and that starts with `start`.
+    /// Creates an oversized line of `length` bytes that begins with `start`.
     pub(super) fn cut(start: &[u8], length: u64) -> Line<'static> {
         Line::Long { head: start[..start.len().min(REJECTED_KEEP)].to_vec(), length }
     }
 }
 
-/// Cuts a stream into lines. Holds nothing between lines, and never more than the longest allowed line.
+/// Splits a stream into lines. Buffers nothing between lines, and never more than the maximum line length.
 #[derive(Debug)]
 pub(super) struct Framer {
-    /// The beginning of a line whose end has not come yet.
+    /// The start of a line whose terminator has not arrived yet.
     head: Vec<u8>,
-    /// The length so far of a line that is already too long; 0 while it is not.
+    /// The length so far of a line that already exceeds the limit, or 0 if the current line does not.
     skipped: u64,
     max: usize,
-    /// The byte that ends a line; none while that is still to be learned.
+    /// The byte that terminates lines, or `None` until it has been detected.
     end: Option<u8>,
     is_json: bool,
-    /// Where the next line starts in `head`, while that holds lines from before their end was learned.
+    /// Offset of the next line in `head`. Set while `head` contains lines that arrived before the terminator was
+    /// detected.
     backlog: Option<u32>,
 }
 
 impl Framer {
-    /// Lines of text of up to `max` bytes, their end not counted. A carriage return ends a line until the first line
-    /// feed arrives.
+    /// Creates a framer for text lines of up to `max` bytes, excluding the terminator. A carriage return ends a line
+    /// until the first line feed arrives.
     pub(super) fn new(max: u32) -> Framer {
         Framer { head: Vec::new(), skipped: 0, max: max as usize, end: None, is_json: false, backlog: None }
     }
 
-    /// For JSON. Some feeds end their records with a carriage return, a NUL or a separator: the first one shows it.
+    /// Creates a framer for JSON. Some feeds end their records with a carriage return, a NUL or a record separator, so
+    /// the terminator is detected from the first record.
     pub(super) fn of_json(max: u32) -> Framer {
         Framer { is_json: true, ..Framer::new(max) }
     }
@@ -60,7 +62,8 @@ impl Framer {
         *self = Framer { is_json: self.is_json, ..Framer::new(self.max as u32) };
     }
 
-    /// Starts a message or a request body. Each has its own line ends, because each may come from another sender.
+    /// Starts a message or a request body. The line terminator is detected again for each, because each may come from a
+    /// different sender.
     pub(super) fn start_message(&mut self, bytes: &[u8]) {
         if self.unfinished() == 0 {
             // In text, a carriage return may be part of a record, as in HL7, unless the message ends with one.
@@ -69,14 +72,15 @@ impl Framer {
         }
     }
 
-    /// If these coming bytes of text have a line feed, the carriage returns before it end no line.
+    /// Inspects upcoming text. If it contains a line feed, carriage returns are no longer treated as line terminators.
     pub(super) fn look_ahead(&mut self, bytes: &[u8]) {
         if !self.is_json && self.end.is_none() && memchr(b'\n', bytes).is_some() {
             self.end = Some(b'\n');
         }
     }
 
-    /// Takes the next line off `input`; none if its end is still to come (`input` is then used up).
+    /// Removes and returns the next line of `input`. Returns `None`, having consumed all of `input`, if the line is not
+    /// complete yet.
     pub(super) fn next<'a>(&mut self, input: &mut &'a [u8]) -> Option<Line<'a>> {
         let end = self.end.or_else(|| if self.is_json { self.learn(input) } else { self.end_of_text(input) });
         if self.backlog.is_some()
@@ -94,7 +98,7 @@ impl Framer {
         Some(self.close(line))
     }
 
-    /// The next line that came with an earlier chunk, before its end was known to be one.
+    /// Returns the next buffered line that arrived before the terminator was detected.
     fn next_of_backlog(&mut self, end: u8) -> Option<Line<'static>> {
         let from = self.backlog.take()? as usize;
         let Some(length) = memchr(end, &self.head[from..]) else {
@@ -114,7 +118,7 @@ impl Framer {
         Some(input[at])
     }
 
-    /// Finds out how lines end, once the first end has come.
+    /// Detects the line terminator as soon as the first one has arrived.
     fn learn(&mut self, input: &[u8]) -> Option<u8> {
         let may_end = |byte: &u8| matches!(*byte, b'\n' | b'\r' | 0 | SEPARATOR);
         if self.head.last() == Some(&b'\r') || input.iter().any(may_end) {
@@ -127,7 +131,7 @@ impl Framer {
     }
 
     fn find_end(&self, input: &[u8], may_end: impl Fn(&u8) -> bool) -> Option<u8> {
-        // What came before may have had other ends; a record begins behind the last that there might have been.
+        // The buffered bytes may contain other candidate terminators. The current record starts after the last of them.
         let (head, ended) = match self.head.split_last() {
             Some((b'\r', head)) => (head, input.first().is_some_and(|b| *b != b'\n')),
             _ => (&*self.head, false),
@@ -153,22 +157,22 @@ impl Framer {
         }
     }
 
-    /// A whole message as one line.
+    /// Treats an entire message as one line.
     pub(super) fn line_of<'a>(&self, bytes: &'a [u8]) -> Line<'a> {
         if bytes.len() <= self.max { Line::Whole(bytes.into()) } else { Line::cut(bytes, bytes.len() as u64) }
     }
 
-    /// What came of a line whose end has not come yet.
+    /// Returns the buffered start of the incomplete line.
     pub(super) fn head(&self) -> &[u8] {
         &self.head
     }
 
-    /// Ends the line under way, as the end of a message does.
+    /// Ends the incomplete line and returns it. Called at the end of a message.
     pub(super) fn end(&mut self) -> Option<Line<'static>> {
         if self.unfinished() == 0 { None } else { Some(self.take()) }
     }
 
-    /// How many bytes of a line came whose end has not come yet.
+    /// Returns the number of bytes received so far for the incomplete line.
     pub(super) fn unfinished(&self) -> u64 {
         self.skipped.max(self.head.len() as u64)
     }
@@ -184,7 +188,7 @@ impl Framer {
 
     fn keep(&mut self, bytes: &[u8]) {
         let length = self.unfinished() + bytes.len() as u64;
-        // One more than allowed: it may be the carriage return of a line that just fits.
+        // Allow one extra byte, which may be the carriage return of a line of exactly the maximum length.
         if self.skipped == 0 && length <= self.max as u64 + 1 {
             self.head.extend_from_slice(bytes);
             return;
@@ -218,7 +222,7 @@ fn long(mut line: Vec<u8>) -> Line<'static> {
     Line::Long { head: line, length }
 }
 
-/// Without the carriage return of a line that ended in CR LF.
+/// Strips the carriage return from a line that ended in CR LF.
 fn chomp(line: &[u8]) -> &[u8] {
     line.strip_suffix(b"\r").unwrap_or(line)
 }

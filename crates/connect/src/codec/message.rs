@@ -1,23 +1,23 @@
-//! A message that holds several records: where they are in it, and what they take from around them.
+//! Messages that contain several records: locates the records, and extracts the values that they share.
 
 use tenure_core::flow::spec::{self, Values, around};
 
 use super::ndjson::{Places, Read, Wants};
 use crate::record::Rows;
 
-/// How such messages are read.
+/// Reads messages for a codec that has `each`.
 #[derive(Debug)]
 pub(super) struct Message {
     places: Places,
     conditions: Box<[Values]>,
-    /// How many columns a row has, or 0 if none of them takes anything from around its record.
+    /// The number of columns in a row, or 0 if no column takes its value from the enclosing message (`^/`).
     width: usize,
-    /// What the last message had for the rows of its records: one row, or none.
+    /// The values that the last message contributes to the rows of its records. Holds at most one row.
     around: Rows,
 }
 
 impl Message {
-    /// None where a message is one record.
+    /// Returns `None` if the codec has no `each`, so that every message is a single record.
     pub(super) fn new(codec: &spec::Ndjson, columns: &[Option<Box<str>>]) -> Option<Message> {
         let mut places = Places::of(codec.each.as_ref()?, Wants::Position);
         let shared = columns.iter().enumerate().filter_map(|(column, place)| Some((column, around(place.as_ref()?)?)));
@@ -34,12 +34,12 @@ impl Message {
         Some(Message { places, conditions, width, around: Rows::default() })
     }
 
-    /// What the values that the last message had for its rows weigh.
+    /// Returns the memory used by the shared values of the last message, in bytes.
     pub(super) fn weight(&self) -> usize {
         self.around.weight()
     }
 
-    /// Where its records are, and what is around them.
+    /// Parses a message, and returns the location of its records and the values that they share.
     pub(super) fn read<'t>(&mut self, text: &'t str, max_weight: usize) -> Result<(Read<'t>, &Rows), String> {
         self.around.truncate(Default::default());
         self.around.add(self.width);

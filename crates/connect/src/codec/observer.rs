@@ -1,10 +1,10 @@
-//! What a flow's messages look like lately, so that its reason can quote the upstream.
+//! Tracks a flow's recent messages, so that the flow's reason can quote the upstream.
 
 use tenure_core::flow::symptom::{GREETING_RECORDS, Symptom, SymptomKind};
 
-/// How many bytes of a message are quoted.
+/// Maximum number of bytes quoted from a message.
 const SAMPLE_BYTES: usize = 300;
-/// A connection that closes after so few messages has usually sent an error, even if that looks like a record.
+/// A connection that closes after at most this many messages has usually sent an error, even if it looks like a record.
 const GREETING_MESSAGES: u8 = GREETING_RECORDS as u8;
 
 #[derive(Debug, Default)]
@@ -22,7 +22,8 @@ impl Observer {
         (self.last_message, self.messages) = (Vec::new(), 0);
     }
 
-    /// A message was read. `has_position` is true if it had a record with a position, which no error has.
+    /// Records that a message was read. `has_position` is true if it contained a record with a position, in which case
+    /// it is not an error message.
     pub(super) fn message(&mut self, bytes: &[u8], has_position: bool, is_good: bool) {
         self.messages = (self.messages + 1).min(GREETING_MESSAGES + 1);
         let may_be_error = !has_position && (!is_good || self.is_in_greeting());
@@ -32,7 +33,7 @@ impl Observer {
         }
     }
 
-    /// True until the connection has sent more than a greeting or an error would be.
+    /// True while the connection has sent so few messages that they may be only a greeting or an error.
     pub(super) fn is_in_greeting(&self) -> bool {
         self.messages <= GREETING_MESSAGES
     }
@@ -41,7 +42,8 @@ impl Observer {
         (self.symptom, self.has_good_records) = (None, true);
     }
 
-    /// A message had an empty array of records, which is how an API says that nothing is new.
+    /// Records that a message had its array of records. The array may be empty, which is how an API reports that there
+    /// is no new data.
     pub(super) fn no_news(&mut self) {
         self.symptom.take_if(|symptom| symptom.kind == SymptomKind::NoArray);
     }
@@ -52,12 +54,13 @@ impl Observer {
             _ if kind == SymptomKind::Filtered && self.has_good_records => (),
             Some(symptom) if symptom.kind == kind => {
                 symptom.count += 1;
-                // A filter may drop millions of records, and one sample is as good as another.
+                // Refresh the sample of filtered records only occasionally, because there may be millions and any one
+                // will do.
                 if kind != SymptomKind::Filtered || symptom.count.is_power_of_two() {
                     symptom.sample = sample(bytes);
                 }
             }
-            // Heartbeats must not hide what is wrong with the rows or the filter between them.
+            // Do not let heartbeats replace a symptom about the rows or the filtered records that arrive between them.
             Some(symptom) if !is_about_rows(kind) && (is_about_rows(symptom.kind) || kind == SymptomKind::NoArray) => {}
             _ => {
                 let follows_good_records = self.has_good_records;
@@ -75,7 +78,7 @@ impl Observer {
     }
 }
 
-/// The start of a message as one line of text.
+/// Returns the start of a message as a single line of text.
 pub(crate) fn sample(bytes: &[u8]) -> String {
     let start = String::from_utf8_lossy(&bytes[..bytes.len().min(SAMPLE_BYTES)]);
     let mut sample = String::with_capacity(start.len() + 3);

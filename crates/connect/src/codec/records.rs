@@ -1,4 +1,4 @@
-//! What becomes of each record of a message: a row, a repeat, a filtered record or a rejected one.
+//! Classifies each record of a message as a row, a repeat, a filtered record or a rejected record.
 
 use tenure_core::flow::{
     spec::{Codec, Spec},
@@ -16,40 +16,43 @@ use super::{
 };
 use crate::record::{Batch, Position, Rejected, Rows};
 
-/// The rows of one message may take this much memory, and [`ROW_BYTES_PER_BYTE`] for each byte of the message. Columns
-/// copy values, and a `^/` column copies one into every row, so a small message could otherwise fill a node's memory.
+/// Base memory limit for the rows of one message. The limit grows by [`ROW_BYTES_PER_BYTE`] for each byte of the
+/// message. Columns copy values, and a `^/` column copies a value into every row, so a small message could otherwise
+/// fill a node's memory.
 const MESSAGE_ROW_BYTES: usize = 32 * 1024 * 1024;
 const ROW_BYTES_PER_BYTE: usize = 3;
 
-/// Decides what becomes of the records of one flow.
+/// Classifies the records of one flow.
 #[derive(Debug)]
 pub(super) struct Records {
     pub(super) rows: RowReader,
-    /// How messages are read that may hold several records.
+    /// The reader for messages that contain several records. Set if the codec has `each`.
     each: Option<Box<Message>>,
-    /// None if positions have no order.
+    /// Duplicate detection. `None` if the flow's positions have no declared order.
     pub(super) repeats: Option<Box<Repeats>>,
-    /// The latest position of a flow with `where` whose positions have no order. It is empty before the first one.
+    /// The latest position, tracked only for a flow that has `where` and unordered positions. Empty before the first
+    /// one.
     latest: Option<Box<Position>>,
     pub(super) observer: Observer,
-    /// The longest element of a message.
+    /// Maximum size of one element of a message, in bytes.
     max_record: u32,
-    /// The sender is told that all of its body is kept, so a message without records is rejected and not filtered.
+    /// Whether the source is `ingest`. Its response confirms that the entire body was kept, so a message without
+    /// records is rejected rather than filtered.
     is_ingest: bool,
-    /// The sink is at-least-once anyway, so it gets the records that it may have had before.
+    /// Whether the sink is at-least-once. Such a sink also receives records that might be duplicates.
     takes_repeats: bool,
 }
 
-/// One message, while it is read.
+/// The state of the message being decoded.
 struct Reading<'b, 't> {
     batch: &'b mut Batch,
     decoded: Decoded,
-    /// What the rows may weigh, less the message's rejected records.
+    /// Memory limit for the batch's rows in bytes, reduced by the size of this message's rejected records.
     max_weight: usize,
     is_too_heavy: bool,
-    /// The position of its last record that has one.
+    /// The position of the last record in the message that has one.
     last_mark: Option<Mark<'t>>,
-    /// What tells its records from equal ones in other messages.
+    /// A hash of the message's shared values, which distinguishes its records from identical ones in other messages.
     context: u64,
 }
 
@@ -74,7 +77,7 @@ impl Records {
         }
     }
 
-    /// Takes one line or message into the batch.
+    /// Decodes one line or message into the batch.
     pub(super) fn message(&mut self, text: &str, batch: &mut Batch) -> Decoded {
         let (extent, rejected) = (batch.rows.extent(), batch.rejected.len());
         let limit = MESSAGE_ROW_BYTES + ROW_BYTES_PER_BYTE * text.len();
@@ -107,34 +110,36 @@ impl Records {
         }
         if is_too_heavy {
             let error = format!(
-                "the rows of this message would take more than {} MiB; send smaller messages, or copy less into each row",
+                "the rows of this message would use more than {} MiB; send smaller messages, or copy less \
+                 into each row",
                 limit >> 20
             );
             return self.unreadable(Rejected::new(error, text.as_bytes()), batch);
         }
         decoded.has_moved = self.advance(last_mark.as_ref(), batch);
         decoded.lacks_position = decoded.rows > 0 && last_mark.is_none() && self.rows.has_positions();
-        // A flow that stores whole lines stores an error like any other line.
+        // A flow without field columns stores an upstream's error message like any other line, so a stored line is not
+        // proof of a good record.
         let is_good =
             decoded.rows + decoded.repeated > 0 && self.observer.symptom().is_none() && self.rows.has_fields();
         self.observer.message(text.as_bytes(), last_mark.is_some(), is_good);
         decoded
     }
 
-    /// Keeps a message that has no readable record.
+    /// Adds a message without any readable record to the batch's rejected records.
     pub(super) fn unreadable(&mut self, rejected: Rejected, batch: &mut Batch) -> Decoded {
         self.observer.message(&rejected.raw, false, false);
         batch.rejected.push(rejected);
         Decoded::REJECTED
     }
 
-    /// Takes a position that came without a record.
+    /// Applies a position that arrived without a record.
     pub(super) fn position(&mut self, mark: &Mark<'_>, batch: &mut Batch) -> Decoded {
         self.repeats.iter_mut().for_each(|repeats| repeats.pass(mark));
         Decoded { has_moved: self.advance(Some(mark), batch), ..Decoded::default() }
     }
 
-    /// Ends a message. True if the batch has a new position.
+    /// Ends a message and updates the batch's position. Returns true if there was a new position.
     fn advance(&mut self, last: Option<&Mark<'_>>, batch: &mut Batch) -> bool {
         let position = match &mut self.repeats {
             Some(repeats) => repeats.end_message().map(|position| &*position.0),
@@ -176,7 +181,7 @@ impl Records {
         }
     }
 
-    /// `is_wanted` is false if `where` leaves out the record's whole message.
+    /// Decodes one record. `is_wanted` is false if `where` filters out the entire message that contains it.
     fn record<'t>(&mut self, text: &'t str, around: Option<&Rows>, is_wanted: bool, reading: &mut Reading<'_, 't>) {
         let Record { mark, content } = self.rows.read(text, around, &mut reading.batch.rows, reading.max_weight);
         if reading.batch.rows.weight() > reading.max_weight {
@@ -216,8 +221,8 @@ impl Records {
             }
             (_, Content::Unfit(error)) => error,
             (Novelty::Unknown, _) if !self.takes_repeats => format!(
-                "position {} is not above the positions before it, and it is not known whether this record is stored \
-                 already",
+                "position {} is not above the positions before it, and it is not known whether this record \
+                 is already stored",
                 mark.map_or("", |mark| &mark.text[..mark.text.floor_char_boundary(80)])
             ),
             (_, content) => {

@@ -1,9 +1,9 @@
-//! Tells the records that a feed sends again from new ones, for flows with `order: increasing`.
+//! Detects duplicate records (repeats) in flows with `order: increasing`.
 //!
-//! A record above every earlier position is new. Any other record may be a repeat, or it may be late, or share its
-//! position with another record. The position cannot tell these apart, so recent records are remembered by their
-//! fingerprints. A record that is neither known to be new nor known to be stored is kept as rejected. The one
-//! exception is the start of a connection, where feeds replay what a former holder has stored.
+//! A record whose position is above every earlier one is new. Any other record may be a repeat, may be late, or may
+//! share its position with another record. The position alone cannot distinguish these cases, so recent records are
+//! remembered by their fingerprints. A record that is neither known to be new nor known to be stored is rejected. The
+//! one exception is the start of a connection, where feeds replay records that a previous holder has stored.
 
 use std::cmp::Ordering;
 
@@ -18,73 +18,79 @@ use super::{
 };
 use crate::record::Position;
 
-/// The records in a generation of the history. Thousands of flows keep two generations, at 16 bytes a record.
+/// The number of records in one generation of a stream's history. It is small because thousands of flows each keep two
+/// generations, at 16 bytes per record.
 const STREAM_HISTORY: usize = 64;
-/// The same for `ingest`, whose senders retry after seconds and overtake each other.
+/// The number of records in one generation of an `ingest` source's history. It is larger because senders retry after
+/// several seconds and their requests can arrive out of order.
 const INGEST_HISTORY: usize = 1024;
 
-/// What a record is.
+/// Whether a record is new or a duplicate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Novelty {
-    /// Its position is above every earlier one.
+    /// The record's position is above every earlier one.
     Rising,
-    /// Its position is not, but it was not stored before.
+    /// The record's position is not above every earlier one, but the record has not been stored before.
     Late,
-    /// It was stored before.
+    /// The record has been stored before.
     Repeat,
-    /// It may have been stored before.
+    /// The record may or may not have been stored before.
     Unknown,
 }
 
-/// What one flow remembers of its records. It outlives a connection.
+/// The duplicate-detection state of one flow. It is kept across connections.
 #[derive(Debug)]
 pub struct Repeats {
-    /// Among the records that were kept.
+    /// The highest position among the records that were kept.
     kept: Highest,
-    /// Among all records, once one was filtered out. Filtered records may be numbered differently, so only the position
-    /// to resume from follows them.
+    /// The highest position among all records, tracked once a record has been filtered out. Filtered records may use a
+    /// different numbering, so they affect only the resume position.
     passed: Option<Highest>,
-    /// A filtered position that a new wanted record was below. Filtered records then seem to be numbered differently,
-    /// and move no position until the wanted ones have passed this.
+    /// The position of a filtered record that turned out to be above a later, new, unfiltered record. This suggests
+    /// that filtered records use a different numbering, so they do not advance the position until the unfiltered
+    /// records have passed this one.
     foreign: Option<Position>,
     history: History,
     connection: Connection,
-    /// The same before the current message.
+    /// The value of `connection` before the current message, for rollback.
     before_message: Connection,
-    /// Two different records with one position have arrived one after the other. Until then, positions look like ids.
+    /// Whether two different records with the same position have arrived consecutively. Until then, positions are
+    /// assumed to be unique IDs.
     shares_positions: bool,
-    /// The lowest remembered position of the current and of the previous response to a poll.
+    /// The lowest remembered position in the current and in the previous response of a poll.
     lowest: [Option<Position>; 2],
     is_ingest: bool,
     is_polled: bool,
-    /// The upstream is told where to resume, so it has no reason to replay what is far behind that.
+    /// Whether the resume position is sent to the upstream. If so, it has no reason to replay much older records.
     is_told: bool,
 }
 
-/// What the current connection or response has sent.
+/// A summary of the records received on the current connection or response.
 #[derive(Clone, Copy, Debug, Default)]
 struct Connection {
-    /// A finished message had a position above every earlier one, so the replay is over.
+    /// A finished message had a position above every earlier one, so the upstream is no longer replaying.
     has_moved_on: bool,
-    /// A record had the position that the connection resumed from, and its message is finished.
+    /// A finished message contained the position that the connection resumed from.
     has_caught_up: bool,
-    /// The same, perhaps in the current message.
+    /// Like `has_caught_up`, but also counts the current message.
     has_met_start: bool,
     latest: Option<Fingerprint>,
-    /// The latest record that was byte for byte a stored one. Another record with its position is no changed copy.
+    /// The latest record that was identical to a stored one. Another record with the same position is then a separate
+    /// record, not a modified copy.
     replayed: Option<Fingerprint>,
-    /// A record of the current message was taken for a changed copy, because positions looked like ids.
+    /// A record of the current message was treated as a modified copy, on the assumption that positions are unique IDs.
     has_assumed_ids: bool,
     has_positions: bool,
-    /// The latest record was below the highest position, after the connection had moved on.
+    /// The latest record was below the highest position, although the connection had already delivered new records.
     is_going_back: bool,
 }
 
-/// The highest position, as of the last message and within the current one.
+/// Tracks the highest position, both as of the last finished message and within the current one.
 #[derive(Debug, Default)]
 struct Highest {
     settled: Option<Position>,
-    /// Only valid while `has_risen`; it is kept otherwise for its allocation.
+    /// The highest position in the current message. Valid only while `has_risen`; otherwise kept to reuse its
+    /// allocation.
     next: Position,
     has_risen: bool,
 }
@@ -98,7 +104,7 @@ impl Highest {
         self.settled.as_ref().and_then(|settled| mark.compare(settled)).unwrap_or(Ordering::Greater)
     }
 
-    /// Takes a position above the settled one. The records of a message may come in any order.
+    /// Records a position above the committed one. The records of a message may be in any order.
     fn rise(&mut self, mark: &Mark<'_>) {
         if !self.has_risen || mark.is_above(&self.next) {
             self.next.set(&mark.text);
@@ -115,7 +121,8 @@ impl Highest {
 }
 
 impl Repeats {
-    /// Starts above `stored`, the position that the sink holds. None for a flow whose positions have no order.
+    /// Creates the state for a flow whose sink holds the position `stored`. Returns `None` if the flow's positions have
+    /// no declared order.
     pub(super) fn above(spec: &Spec, stored: Option<Position>) -> Option<Box<Repeats>> {
         spec.codec.position().filter(|position| position.order() == PositionOrder::Increasing)?;
         Some(Box::new(Repeats {
@@ -133,7 +140,7 @@ impl Repeats {
         }))
     }
 
-    /// A new connection or response begins, which may replay earlier records.
+    /// Starts a new connection or response, which may replay earlier records.
     pub(super) fn reconnect(&mut self) {
         self.end_body();
         (self.connection, self.before_message) = Default::default();
@@ -142,7 +149,7 @@ impl Repeats {
         }
     }
 
-    /// Judges a record that the flow wants, and remembers it.
+    /// Classifies a record that passed the `where` filter, and adds it to the history.
     pub(super) fn judge(&mut self, mark: &Mark<'_>, print: Fingerprint) -> Novelty {
         let order = self.kept.compare(mark);
         let is_live = self.connection.has_moved_on || self.is_ingest;
@@ -168,7 +175,7 @@ impl Repeats {
             return Novelty::Rising;
         }
         let (found, is_highest) = (self.history.find(print), order == Ordering::Equal);
-        // A poll repeats the same records many times, and that must not push the others out.
+        // A poll returns the same records many times. Those repeats must not evict other records from the history.
         self.history.add(print, self.is_polled && found == Match::Record);
         let novelty = match found {
             Match::Record => Novelty::Repeat,
@@ -182,7 +189,8 @@ impl Repeats {
         novelty
     }
 
-    /// Another record had this position. This one is a further record, or a copy in which a field has changed.
+    /// Classifies a record whose position matches a different remembered record. It is either an additional record at
+    /// that position or a copy with a modified field.
     fn judge_known_position(
         &mut self,
         mark: &Mark<'_>,
@@ -191,7 +199,7 @@ impl Repeats {
         is_live: bool,
     ) -> Novelty {
         let follows_the_other = self.connection.replayed.is_some_and(|other| other.has_position_of(print));
-        // The retry of a webhook may differ from the first try.
+        // A retried webhook request may differ from the original.
         let may_be_retry = self.is_ingest && !self.shares_positions;
         if self.history.covers(mark) && (follows_the_other || is_live && is_highest) && !may_be_retry {
             return Novelty::Late;
@@ -199,15 +207,15 @@ impl Repeats {
         if is_live || self.connection.has_caught_up {
             return Novelty::Unknown;
         }
-        // The items of a polled list change, as a count of views does.
+        // Items of a polled list can change between polls, for example in a view counter.
         let is_copy = if self.is_polled { !self.shares_positions } else { !is_highest && !self.is_told };
         self.connection.has_assumed_ids |= is_copy && self.is_polled;
         if is_copy { Novelty::Repeat } else { Novelty::Unknown }
     }
 
-    /// No remembered record had this position.
+    /// Classifies a record whose position matches no remembered record.
     fn judge_unknown_position(&self, mark: &Mark<'_>, is_highest: bool, is_live: bool) -> Novelty {
-        // One record with the stored position was stored for certain. A second one may not have been.
+        // One record at the stored position was certainly stored. A second record at that position may not have been.
         let is_past_replay = is_live || self.connection.has_caught_up || is_highest && self.connection.has_met_start;
         let was_missing_before = || self.lowest[1].as_ref().is_some_and(|lowest| mark.is_above(lowest));
         if self.history.covers(mark) {
@@ -219,12 +227,12 @@ impl Repeats {
         }
     }
 
-    /// True if a later record of the current message has shown that an earlier one was misjudged.
+    /// True if a later record of the current message has shown that an earlier one was misclassified.
     pub(super) fn must_read_again(&self) -> bool {
         self.connection.has_assumed_ids && self.shares_positions
     }
 
-    /// Takes the position of a record that the flow does not want, or of an event without data.
+    /// Records the position of a filtered record, or of an event without data.
     pub(super) fn pass(&mut self, mark: &Mark<'_>) {
         if self.foreign.is_some() {
             return;
@@ -243,7 +251,7 @@ impl Repeats {
         }
     }
 
-    /// Ends a message. Returns the position to resume from, if that has moved.
+    /// Ends a message. Returns the resume position if it has advanced.
     pub(super) fn end_message(&mut self) -> Option<&Position> {
         let kept_rose = self.kept.settle();
         let passed_rose = self.passed.as_mut().map(Highest::settle);
@@ -259,7 +267,7 @@ impl Repeats {
         self.passed.as_ref().unwrap_or(&self.kept).settled.as_ref().filter(|_| passed_rose.unwrap_or(kept_rose))
     }
 
-    /// Forgets the current message, none of whose records were taken.
+    /// Rolls back the current message, because none of its records were kept.
     pub(super) fn cancel_message(&mut self) {
         self.history.cancel_message();
         self.connection = self.before_message;
@@ -267,14 +275,14 @@ impl Repeats {
         self.passed.iter_mut().for_each(|passed| passed.has_risen = false);
     }
 
-    /// A request body or a response is over.
+    /// Ends a request or response body.
     pub(super) fn end_body(&mut self) {
         let size = if self.is_ingest { INGEST_HISTORY } else { STREAM_HISTORY };
         self.history.rotate_at(size, self.kept.settled.as_ref());
         (self.connection.latest, self.connection.replayed) = (None, None);
     }
 
-    /// True if the latest record was below a position that its own connection had passed.
+    /// True if the latest record was below a position already seen on the same connection.
     pub(super) fn is_going_back(&self) -> bool {
         self.connection.is_going_back
     }

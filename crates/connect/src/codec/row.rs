@@ -1,4 +1,4 @@
-//! From one record to its row.
+//! Converts a record to a row.
 
 use tenure_core::flow::spec::{Codec, Ndjson, Sink, Spec, Values, around};
 
@@ -9,20 +9,20 @@ use super::{
 };
 use crate::record::{Cell, Row, Rows};
 
-/// After so many rows without a value for a column, its pointer is probably wrong.
+/// After this many rows without a value in a column, the column's JSON pointer is probably wrong.
 const EMPTY_COLUMN_ROWS: u32 = 1_000;
 
-/// Fills in the rows of one flow.
+/// Builds the rows of one flow.
 #[derive(Debug)]
 pub(super) struct RowReader {
-    /// None for plain text.
+    /// The JSON parser, or `None` for plain text.
     json: Option<Json>,
-    /// The place of each column in a record; the empty one is the whole record. None for a parameter.
+    /// The JSON pointer of each column. An empty pointer selects the entire record. `None` marks a parameter column.
     pub(super) columns: Box<[Option<Box<str>>]>,
     dates: DateColumns,
-    /// The columns that hold a parameter, with its value.
+    /// The index and value of each column that stores a parameter.
     params: Box<[(usize, Box<str>)]>,
-    /// Of the first 64 columns those that were empty in every row so far, a bit each; and in how many rows.
+    /// A bit set of the columns (the first 64 only) that have been empty in every row so far. `rows` counts those rows.
     empty: u64,
     rows: u32,
 }
@@ -34,13 +34,13 @@ struct Json {
     position: Option<Box<str>>,
     has_sessions: bool,
     conditions: Box<[Values]>,
-    /// Some column takes a field of the record.
+    /// Whether any column maps to a field of the record.
     has_field_columns: bool,
-    /// Some column takes the whole record, or the whole message.
+    /// Whether any column stores the entire record or the entire message.
     has_record_column: bool,
 }
 
-/// What a record turned out to be.
+/// The result of parsing one record.
 pub(super) struct Record<'t> {
     pub(super) mark: Option<Mark<'t>>,
     pub(super) content: Content,
@@ -48,11 +48,11 @@ pub(super) struct Record<'t> {
 
 pub(super) enum Content {
     Row,
-    /// A row with no value in any column that takes a field.
+    /// A row in which every column that maps to a field is null.
     NullRow,
-    /// `where` leaves it out.
+    /// The record is filtered out by `where`.
     Unwanted,
-    /// No row can be made of it, for this reason.
+    /// The record cannot be converted to a row. Contains the error message.
     Unfit(String),
 }
 
@@ -71,7 +71,7 @@ impl RowReader {
         self.json.is_some()
     }
 
-    /// True if some column takes a field of the record.
+    /// True if any column maps to a field of the record.
     pub(super) fn has_fields(&self) -> bool {
         self.json.as_ref().is_some_and(|json| json.has_field_columns)
     }
@@ -80,7 +80,8 @@ impl RowReader {
         self.json.as_ref().is_some_and(|json| json.position.is_some())
     }
 
-    /// Appends a row, whatever the record turns out to be. `around` is what the row takes from the record's message.
+    /// Parses a record and appends a row, even if the record is filtered or invalid. `around` holds the values that
+    /// come from the enclosing message.
     pub(super) fn read<'t>(
         &mut self,
         text: &'t str,
@@ -118,7 +119,7 @@ impl RowReader {
         }
     }
 
-    /// Looks at the last row. Costs nothing once every column has had a value.
+    /// Notes which columns have a value in the last row. Does nothing once every column has had a value.
     pub(super) fn look_for_values(&mut self, rows: &Rows) {
         if self.empty != 0 {
             let cells = rows.row(rows.len() - 1).iter().take(64).enumerate();
@@ -127,7 +128,7 @@ impl RowReader {
         }
     }
 
-    /// The first column that has been empty for so long that its place may be wrong.
+    /// Returns the first column that has been empty for so long that its JSON pointer may be wrong.
     pub(super) fn empty_column(&self) -> Option<usize> {
         (self.empty != 0 && self.rows >= EMPTY_COLUMN_ROWS).then(|| self.empty.trailing_zeros() as usize)
     }
@@ -178,11 +179,12 @@ impl Json {
             Fields::Present => Content::Row,
             Fields::Null => Content::NullRow,
             Fields::Missing if text.starts_with('[') => Content::Unfit(
-                "the record is an array and has none of the columns' fields; if its elements are the records, give \
-                 the codec `each: \"\"`"
+                "the record is an array and has none of the columns' fields; if its elements are the \
+                 records, set `each: \"\"` in the codec"
                     .to_owned(),
             ),
-            // The whole record is stored. But without its position it is no record of this feed, and is probably an error.
+            // A column stores the entire record, so keep it, unless it lacks the flow's position. Such a record is
+            // probably an error message rather than data.
             Fields::Missing if self.has_record_column && (mark.is_some() || self.position.is_none()) => {
                 Content::NullRow
             }
@@ -192,7 +194,8 @@ impl Json {
     }
 }
 
-/// Without columns (and for `stdout`) there is one: the whole record.
+/// Returns the JSON pointer of each column. A sink without `columns`, such as `stdout`, has a single column for the
+/// entire record.
 fn columns(sink: &Sink) -> Box<[Option<Box<str>>]> {
     match sink.table().filter(|table| !table.columns.is_empty()) {
         Some(table) => table.columns.values().map(|column| column.pointer().map(Box::from)).collect(),

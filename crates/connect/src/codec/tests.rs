@@ -1,4 +1,4 @@
-//! From bytes to records.
+//! Tests of decoding bytes into records.
 
 use proptest::prelude::*;
 use tenure_core::flow::Document;
@@ -74,10 +74,10 @@ fn a_bad_record_is_a_value_and_the_next_one_is_read() {
     assert!(batch.rejected[0].error.starts_with("not JSON"));
     assert!(batch.rejected[1].error.starts_with("not UTF-8"));
     assert_eq!(batch.rejected[2].length, 30);
-    assert!(batch.rejected[3].error.contains("neither a text nor a number"));
+    assert!(batch.rejected[3].error.contains("neither a string nor a number"));
 }
 
-/// One message, as a WebSocket brings it.
+/// Decodes one message, as delivered by a WebSocket.
 fn message(spec: &Spec, text: &str) -> (Decoded, Batch) {
     let mut batch = Batch::default();
     (decode_message(&mut Decoder::new(spec, None), text, &mut batch), batch)
@@ -128,7 +128,7 @@ fn a_record_takes_from_its_message_what_stands_around_it() {
     assert_eq!(batch.rows, [row("1"), row("2")].into_iter().collect());
     let snapshot = r#"{"type": "snapshot", "arg": {"id": "ETH"}, "data": [{"px": 1}]}"#;
     assert_eq!(message(&spec, snapshot).0, Decoded { unwanted: 1, ..Decoded::default() });
-    // Nothing of one message is left for the next.
+    // Values from one message must not leak into the next.
     let bare = r#"{"type": "update", "data": [{"px": 1}]}"#;
     let (_, batch) = message(&spec, &format!("{update}\n{bare}"));
     let last = [Cell::Null, Cell::Number("1"), Cell::Json(bare)];
@@ -225,9 +225,9 @@ fn records_may_end_with_a_carriage_return_or_a_nul() {
         assert_eq!(decode(&spec, &bytes).1.rows, two(), "{end:?}, byte by byte");
     }
     for begun in [&b"WELCOME\0{\"seq\":1}\0{\"seq\":2}\0"[..], b"\"seq\":0}\r{\"seq\":1}\r{\"seq\":2}\r{"] {
-        assert_eq!(decode(&spec, &[begun]).1.rows, two(), "behind something else");
+        assert_eq!(decode(&spec, &[begun]).1.rows, two(), "after other data");
         let bytes: Vec<&[u8]> = begun.chunks(1).collect();
-        assert_eq!(decode(&spec, &bytes).1.rows, two(), "behind something else, byte by byte");
+        assert_eq!(decode(&spec, &bytes).1.rows, two(), "after other data, byte by byte");
     }
     let within = b"{\"seq\":\r1}\n{\"seq\":2\r}\n";
     assert_eq!(decode(&spec, &[within]).1.rows, two(), "a space within a record");
@@ -254,8 +254,8 @@ fn a_text_line_is_a_record_of_its_own() {
     assert_eq!(batch.rows, rows([Cell::Text("grüß dich"), Cell::Text("half ")]));
 }
 
-/// What becomes of each record, as a letter: `n`ew row, `l`ate row, `r`epeat, `x` for rejected. A record is written as
-/// its position and an optional letter, and `|` is a reconnect.
+/// Returns the outcome of each record as a letter: `n` for a new row, `l` for a late row, `r` for a repeat and `x` for
+/// a rejected record. In `records`, a record is written as its position and an optional letter, and `|` is a reconnect.
 fn outcomes(stored: Option<&str>, records: &str) -> String {
     let mut decoder = Decoder::new(&spec(INCREASING), stored.map(|text| Position(text.into())));
     let outcome = |record: &str| {
@@ -295,7 +295,8 @@ fn a_record_that_an_earlier_holder_may_have_stored_is_rejected() {
     assert_eq!(outcomes(Some("5"), "5a 5b 6"), "rxn");
 }
 
-/// The records that a flow with `each` stores and rejects of these responses or bodies, written as for [`outcomes`].
+/// Decodes responses or request bodies with an `each` codec, and returns the stored records and the number of rejected
+/// ones. Records are written as for [`outcomes`].
 fn kept_of(source: &str, stored: Option<&str>, messages: &[&str]) -> (String, usize) {
     let json = format!(
         r#"{{"id": "a", "source": {source},

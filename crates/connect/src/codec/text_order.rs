@@ -1,12 +1,12 @@
-//! The order of positions that are texts: `9-a` before `10-a`, and times by the instant that they name.
+//! Ordering of string positions: `9-a` sorts before `10-a`, and timestamps sort chronologically.
 
 use std::{cmp::Ordering, time::UNIX_EPOCH};
 
 use super::position;
 use crate::timestamp;
 
-/// Compares two texts as numbers, as times, by the counter in which they differ, or else byte by byte. Different
-/// spellings of one value are ordered by their bytes, so that only the same text is equal.
+/// Compares two strings as numbers, as timestamps, by the first embedded counter that differs, or else byte by byte.
+/// Different spellings of the same value are ordered by their bytes, so only identical strings are equal.
 pub(super) fn compare(a: &str, b: &str) -> Ordering {
     let by_value = if is_decimal(a) && is_decimal(b) {
         position::compare(a, b)
@@ -16,7 +16,7 @@ pub(super) fn compare(a: &str, b: &str) -> Ordering {
     by_value.unwrap_or(Ordering::Equal).then_with(|| a.cmp(b))
 }
 
-/// Exponents are left out, because `12e4` may be hexadecimal.
+/// Whether `text` is a decimal number. Exponents are not accepted, because `12e4` may be hexadecimal.
 fn is_decimal(text: &str) -> bool {
     let is_digits = |part: &str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit());
     let text = text.strip_prefix('-').unwrap_or(text);
@@ -31,8 +31,8 @@ fn as_times(a: &str, b: &str) -> Option<Ordering> {
     Some(instant(a)?.cmp(&instant(b)?))
 }
 
-/// The whole seconds, and the digits of the fraction without trailing zeros. Feeds number records in nanoseconds, so
-/// the fraction is not rounded.
+/// Parses a timestamp into its whole seconds and the digits of its fraction, without trailing zeros. The fraction is
+/// not rounded, because some feeds use nanosecond timestamps as positions.
 fn instant(text: &str) -> Option<(i64, &str)> {
     let Some(mark) = text.get(19..).filter(|rest| rest.starts_with(['.', ','])) else {
         return Some((timestamp::timestamp(text, true)?, ""));
@@ -41,8 +41,8 @@ fn instant(text: &str) -> Option<(i64, &str)> {
     Some((timestamp::timestamp(&[&text[..19], zone].concat(), true)?, fraction.trim_end_matches('0')))
 }
 
-/// Compares the numbers at the first difference, if the texts are evidently not padded to a fixed width. ULIDs,
-/// UUIDs and hexadecimal ids have a fixed width, and only their bytes are in order.
+/// Compares the numbers at the first difference, if the strings are clearly not padded to a fixed width. ULIDs, UUIDs
+/// and hexadecimal IDs have a fixed width, and must be compared byte by byte.
 fn as_counters(a: &[u8], b: &[u8]) -> Option<Ordering> {
     let shared = a.iter().zip(b).take_while(|(one, other)| one == other).count();
     let start = shared - a[..shared].iter().rev().take_while(|it| it.is_ascii_digit()).count();

@@ -1,4 +1,4 @@
-//! What one attempt of a flow leaves for the next one on the same node.
+//! State that one attempt of a flow passes to the next attempt on the same node.
 
 use std::{
     collections::HashMap,
@@ -15,33 +15,33 @@ use tenure_core::{
 use super::Parts;
 use crate::{codec::Repeats, sink::Claimed};
 
-/// A flow that has not started again after this long has been removed, or runs elsewhere.
+/// How long the state is kept. A flow that has not restarted by then has been removed or runs on another node.
 const KEPT_FOR: Duration = Duration::from_secs(2 * 3600);
 
-/// What the responses of an HTTP source said about the next request.
+/// Information from an HTTP source's responses that applies to its next request.
 #[derive(Clone, Debug, Default)]
 pub(super) struct NextRequest {
-    /// The least pause after a response.
+    /// Minimum delay between a response and the next request.
     pub(super) retry: Duration,
     /// The `ETag` of the previous response, if the next request is the same.
     pub(super) etag: Option<Box<str>>,
-    /// That response had records, so it is a sign of life if it is unchanged.
+    /// Whether the previous response had records. If so, an unchanged response counts as activity of the feed.
     pub(super) had_records: bool,
 }
 
-/// What an attempt leaves.
+/// The state left by one attempt.
 #[derive(Debug)]
 pub(super) struct CarryOver {
     pub(super) spec: Arc<Spec>,
     pub(super) origin: u64,
     pub(super) ended: Moment,
-    /// What the sink held at the end; none if records were read and not stored.
+    /// The sink's state when the attempt ended, or `None` if some records were read but not stored.
     pub(super) stored: Option<Claimed>,
     pub(super) request: NextRequest,
     pub(super) repeats: Option<Box<Repeats>>,
 }
 
-/// Those of a node's flows.
+/// The carried-over state of all flows on a node.
 #[derive(Debug, Default)]
 pub(crate) struct CarryOvers(Mutex<HashMap<FlowId, CarryOver>>);
 
@@ -54,8 +54,8 @@ impl CarryOvers {
         all.insert(left.spec.id.clone(), left);
     }
 
-    /// Discards whatever no longer holds, now that the claim has told what the sink has. Returns what is known for the
-    /// next request, and the earliest time for it.
+    /// Discards any state that does not match what the claim found in the sink. Returns the parameters of the next
+    /// request and the earliest time to send it.
     pub(super) fn check(&self, parts: &Parts, claimed: &Claimed) -> Option<(NextRequest, Moment)> {
         let mut all = self.all();
         let left = all.get_mut(&parts.spec.id)?;
@@ -66,11 +66,12 @@ impl CarryOvers {
         if left.stored.as_ref() != Some(claimed) {
             (left.repeats, left.request.etag) = (None, None);
         }
-        // Nothing explains this wait to a person, and a restart does not end it, so it is no longer than a backoff.
+        // Cap the delay at the maximum backoff, because no reason is shown for this wait and a restart does not end it.
         Some((left.request.clone(), left.ended.after(left.request.retry.min(BACKOFF_MAX))))
     }
 
-    /// To be called once the source is open. Until then everything is kept, because opening may fail.
+    /// Removes the flow's entry and returns its duplicate-detection state. Call this only once the source is open, so
+    /// that the state survives a failure to open it.
     pub(super) fn take_repeats(&self, flow: &FlowId) -> Option<Box<Repeats>> {
         self.all().remove(flow)?.repeats
     }

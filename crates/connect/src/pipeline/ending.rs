@@ -1,4 +1,4 @@
-//! What follows when a source has ended: the next request, or the end of the attempt.
+//! Handles the end of a source, by sending the next HTTP request or by ending the attempt.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -15,7 +15,7 @@ use super::{Body, Parts, Start, carry_over::CarryOver, unless_stopped};
 use crate::sink::Claimed;
 
 impl Body {
-    /// None if the flow goes on.
+    /// Finishes the attempt and returns its exit, or returns `None` if the flow continues with another request.
     pub(super) async fn finish(&mut self, exit: Exit) -> Option<Exit> {
         let exit = self.ask_again(exit).await.err()?;
         self.leave_for_next_attempt();
@@ -26,7 +26,8 @@ impl Body {
         Some(exit)
     }
 
-    /// The exit with what the upstream sent last, and with what the sink has missed.
+    /// Adds the upstream's last message to a failure, and turns a completion into a failure if records were not
+    /// delivered.
     pub(super) fn explained(&self, exit: Exit) -> Exit {
         let Parts { spec, gauge, .. } = &self.parts;
         let rejected = gauge.rejected.load(Ordering::Relaxed);
@@ -46,8 +47,8 @@ impl Body {
         }
     }
 
-    /// Opens the source again if it is only a response that has ended. All of that is settled by now, so the flow runs
-    /// on from there under its claim.
+    /// Reopens the source if only an HTTP response has ended. All of its records are committed by now, so the flow
+    /// continues from that position under the same claim.
     async fn ask_again(&mut self, exit: Exit) -> Result<(), Exit> {
         let Some(requests) = &mut self.requests else { return Err(exit) };
         let Parts { spec, opener, world, stop, gauge, .. } = &self.parts;

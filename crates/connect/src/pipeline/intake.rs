@@ -1,4 +1,4 @@
-//! From chunks to the next batch, within a window that follows the sink's pace.
+//! Decodes chunks into the next batch. The batch size is limited by a window that adapts to the sink's speed.
 
 use std::{collections::VecDeque, sync::atomic::Ordering, time::Duration};
 
@@ -15,62 +15,63 @@ use crate::{
     source::{Chunk, End, Source, SourceSecrets},
 };
 
-/// A flow reads no further while this many records wait for their sink. As many again may be on
-/// their way to it: a flow's window holds two batches, so that reading and writing overlap.
+/// Default window: a flow stops reading while this many records are waiting for the sink. Another batch of the same
+/// size may be in flight, so that reading and writing overlap.
 pub const BATCH_RECORDS: usize = 2048;
-/// The same in bytes of memory. The record that passes the mark is still taken.
+/// Default window in bytes of memory. The record that crosses the limit is still accepted.
 pub const BATCH_BYTES: usize = 512 * 1024;
-/// So many times as much may wait while the feed is quicker than its sink and the sink is quick: one
-/// commit then carries more. Where many flows share a sink, their writes take longer and windows stay small.
+/// Maximum factor by which the window grows while the feed outpaces a fast sink, so that each commit carries more. When
+/// many flows share a sink, their writes take longer and their windows stay small.
 pub const WIDEST: usize = 8;
-/// While the sink is slow fewer may wait, but never fewer than this: what is lost with an attempt is sent again,
-/// and a batch that takes long keeps others waiting.
+/// Minimum window, in records. The window shrinks while the sink is slow, because the records of a failed attempt are
+/// sent again and a slow batch delays other flows.
 pub const NARROWEST: usize = 32;
-/// A window grows when its batch was written within this time.
+/// The window can grow beyond its default if a batch is written in less than this time.
 const QUICK: Duration = Duration::from_millis(100);
-/// A sink that takes longer has a feed wait for it.
+/// A sink is considered slow if a write takes at least this long.
 pub(super) const SLOW: Duration = Duration::from_millis(400);
-/// A batch should not take longer; a window that makes larger ones shrinks.
+/// Target for the duration of a write. If a write takes longer, the window shrinks in proportion.
 const IN_GOOD_TIME: Duration = Duration::from_secs(1);
-/// Of a feed whose other end waits for signs of life so many bytes are read though there is no room for their
-/// records: among them are the questions.
+/// Maximum number of bytes to read beyond a full window from an upstream that expects keepalives or replies. Reading
+/// must continue because the upstream's pings are mixed in with the data.
 const AHEAD_BYTES: usize = 8 * 1024 * 1024;
 
 pub(super) struct Intake {
     pub(super) decoder: Decoder,
-    /// Grows while a batch is on its way.
+    /// The next batch, which grows while the previous one is in flight.
     pub(super) pending: Batch,
-    /// What its rejected records take of memory.
+    /// Memory used by the rejected records in `pending`, in bytes.
     rejected: usize,
-    /// So many records may wait, and as much of [`BATCH_BYTES`] as they are of [`BATCH_RECORDS`].
+    /// Maximum number of records in `pending`. The byte limit is [`BATCH_BYTES`] scaled by `window` /
+    /// [`BATCH_RECORDS`].
     window: usize,
-    /// What the batch on its way takes of memory, and how many records it holds.
+    /// Memory used by the batch in flight, in bytes. `sent_records` is its number of records.
     sent: usize,
     pub(super) sent_records: usize,
-    /// What both take of the node's.
+    /// This flow's share of the node's memory budget, which covers both batches.
     share: Share,
-    /// What did not fit the window, in its order.
+    /// Chunks that did not fit into the window, in arrival order.
     ahead: VecDeque<Rest>,
-    /// How many bytes that are.
+    /// The number of undecoded bytes in `ahead`.
     ahead_bytes: usize,
     secrets: Option<SourceSecrets>,
     /// The sink has a position, or will have one with the next batch.
     has_position: bool,
-    /// The gauge shows a symptom.
+    /// Whether the gauge currently shows a symptom.
     has_symptom: bool,
-    /// Records were read and then forgotten.
+    /// Whether any records were read and then discarded without being stored.
     pub(super) has_forgotten: bool,
-    /// When the position last moved without a row, and where to.
+    /// The time and value of the last position that advanced without a row.
     passed: Option<Box<(Moment, Position)>>,
 }
 
-/// A chunk, or what is left of it.
+/// A chunk, or its remainder, that is waiting to be decoded.
 struct Rest {
     bytes: Vec<u8>,
-    /// How many of them are taken in already.
+    /// The number of bytes that are already decoded.
     done: usize,
     end: End,
-    /// True if something of the chunk was taken in before.
+    /// True if decoding of the chunk has started.
     begun: bool,
 }
 
@@ -100,7 +101,7 @@ impl Intake {
         self.secrets = source.secrets();
     }
 
-    /// The upstream's text without the flow's secrets.
+    /// Redacts the flow's secrets from text received from the upstream.
     pub(super) fn without_secrets(&self, text: String) -> String {
         match &self.secrets {
             Some(secrets) => secrets.hidden(text),
@@ -108,7 +109,7 @@ impl Intake {
         }
     }
 
-    /// When filtered records or bare ids last moved the position.
+    /// Returns when the position was last advanced by a filtered record or by an event ID without data.
     pub(super) fn passed_at(&self) -> Moment {
         self.passed.as_ref().map_or(Moment(0), |passed| passed.0)
     }
@@ -122,7 +123,7 @@ impl Intake {
         let waiting = self.waiting();
         waiting >= self.window
             || self.weight() >= BATCH_BYTES * self.window / BATCH_RECORDS
-            // Who has nothing may always take something, or it would never go on.
+            // An empty batch always accepts a record, or the flow could never make progress.
             || (waiting > 0 && self.share.is_short())
     }
 
@@ -134,7 +135,7 @@ impl Intake {
         self.pending.rows.weight() + self.rejected
     }
 
-    /// The batch under way was written in that time.
+    /// Adjusts the window after the batch in flight was committed. `took` is the duration of the write.
     pub(super) fn settled(&mut self, took: Duration) {
         if took > IN_GOOD_TIME {
             let fitting = self.window as u128 * IN_GOOD_TIME.as_millis() / took.as_millis();
@@ -145,7 +146,7 @@ impl Intake {
             && self.is_full()
             && self.sent_records >= self.window / 2
         {
-            // A small one is quick at any sink.
+            // Grow only after a large batch, because a small batch is fast with any sink.
             self.window = (self.window * 2).min(BATCH_RECORDS * WIDEST);
         }
         self.sent = 0;
@@ -170,7 +171,7 @@ impl Intake {
         std::mem::take(&mut self.pending)
     }
 
-    /// What does not fit the window is kept for later.
+    /// Decodes a chunk into the next batch, and buffers whatever does not fit into the window.
     pub(super) fn take(&mut self, chunk: Chunk<'_>, parts: &Parts) {
         parts.gauge.bytes.fetch_add(chunk.bytes.len() as u64, Ordering::Relaxed);
         if self.is_full() || !self.ahead.is_empty() {
@@ -205,7 +206,7 @@ impl Intake {
         self.share.set(self.sent + self.weight() + self.ahead_bytes);
     }
 
-    /// Goes on with what did not fit before. True if that changed anything.
+    /// Decodes the next buffered chunk if the window has room. Returns true if it made progress.
     pub(super) fn digest(&mut self, parts: &Parts) -> bool {
         if self.is_full() {
             return false;
@@ -221,7 +222,7 @@ impl Intake {
         } else {
             let before = self.ahead.len();
             self.take_in(Chunk { bytes: &rest.bytes, end: rest.end }, parts);
-            // What did not fit of it comes first again.
+            // Move the undecoded remainder of the chunk back to the front of the queue.
             let left = self.ahead.len() - before;
             self.ahead.rotate_right(left);
         }
@@ -231,7 +232,7 @@ impl Intake {
         true
     }
 
-    /// None if all was taken in; else the window is full, and so many bytes were.
+    /// Decodes `bytes`. Returns `None` if all were consumed, or the number consumed if the window filled up first.
     fn decode(&mut self, bytes: &[u8], end: End, parts: &Parts) -> Option<usize> {
         let mut total = Decoded::default();
         let done = self.records(bytes, end, &mut total);
@@ -262,7 +263,8 @@ impl Intake {
         None
     }
 
-    /// Weighs the records that were just rejected, and takes the secrets out of them. Rows know their own weight.
+    /// Redacts secrets from the records that were just rejected, and accounts for their memory. Rows track their own
+    /// size.
     fn weigh(&mut self, Decoded { rejected, .. }: Decoded) {
         for rejected in self.pending.rejected.iter_mut().rev().take(rejected) {
             self.secrets.iter().for_each(|secrets| secrets.take_out_of(rejected));
@@ -284,7 +286,7 @@ impl Intake {
             gauge.repeating.holds(parts.world.now());
             gauge.went_back.store(behind > 0, Ordering::Relaxed);
         }
-        // The sender of an ingest flow resumes from no position, so it misses nothing.
+        // The sender of an ingest flow does not resume from a position, so late records cannot be missed.
         if late > 0 && parts.spec.source.ingest.is_none() {
             gauge.is_out_of_order.store(true, Ordering::Relaxed);
         }
@@ -293,7 +295,8 @@ impl Intake {
         } else {
             gauge.unended.holds(parts.world.now());
         }
-        // What cannot be read may be an upstream's own `pong`, and that it lives says nothing of its feed.
+        // Rejected records do not count as activity. They may be the upstream's `pong` messages, which show that it is
+        // alive but not that the feed is.
         if rows + repeated + behind > 0 {
             gauge.last_record.store(parts.world.now().0, Ordering::Relaxed);
         }
@@ -311,8 +314,8 @@ impl Intake {
     }
 
     fn note_position(&mut self, decoded: Decoded, parts: &Parts) {
-        // An empty position records in the sink that rows came without one. `verify` and `explain` look for it.
-        // The greeting of a quiet feed is no such sign.
+        // Store an empty position to record that rows arrived without one. `verify` and `explain` check for it. Wait
+        // until after the first few messages, because a quiet feed's greeting has no position either.
         let is_past_greeting = || self.decoder.symptom().is_some_and(|symptom| symptom.count > GREETING_RECORDS);
         if decoded.lacks_position && !self.has_position && is_past_greeting() {
             self.pending.position.get_or_insert_default();

@@ -1,4 +1,4 @@
-//! What a pipeline works with.
+//! The inputs and dependencies of a pipeline.
 
 use std::sync::Arc;
 
@@ -16,29 +16,29 @@ use crate::{
     world::World,
 };
 
-/// Everything a pipeline is handed.
+/// Everything that a pipeline needs to run.
 pub struct Parts {
-    /// The right to run the flow.
+    /// The grant that entitles this node to run the flow.
     pub grant: Grant,
-    /// What to run.
+    /// The validated flow document.
     pub spec: Arc<Spec>,
-    /// Where records go.
+    /// The sink that records are written to.
     pub sink: Arc<dyn FlowSink>,
-    /// Who opens the source.
+    /// Opens the flow's source.
     pub opener: Arc<dyn Opener>,
     /// The clock.
     pub world: Arc<dyn World>,
-    /// What the node's flows may hold together.
+    /// The memory budget shared by all flows on the node.
     pub memory: MemoryBudget,
-    /// How it is told to end.
+    /// Signals the pipeline to stop.
     pub stop: StopSignal,
-    /// What it shows to the outside.
+    /// The pipeline's counters and status, which the node reads.
     pub gauge: Arc<Gauge>,
     /// Called on each new phase, from within the pipeline.
     pub on_phase: OnPhase,
 }
 
-/// Hears of each new phase. Must not block.
+/// Callback for each new phase of a pipeline. Must not block.
 pub type OnPhase = Arc<dyn Fn(PipelinePhase) + Send + Sync>;
 
 impl Parts {
@@ -55,6 +55,6 @@ impl Parts {
 pub(super) fn doubtful() -> Exit {
     Exit::Failed(Reason::new(
         Code::LeaseDoubtful,
-        "this node's session was not renewed in time; the flow stops on lease loss and goes on when it is renewed",
+        "this node's session was not renewed in time; the flow is strict, so it stops until the session is renewed",
     ))
 }
