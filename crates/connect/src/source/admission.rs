@@ -1,4 +1,4 @@
-//! Whether a flow can keep all of a POSTed body. This is decided before any of the body is taken.
+//! Checks that a flow can keep all of a POST body, before any of the body is accepted.
 
 use tenure_core::flow::Spec;
 
@@ -7,21 +7,21 @@ use crate::{codec::Decoder, record::Batch, sink::ASIDE_KEPT};
 /// A body of up to this size is kept in full even if all of it is rejected.
 const SMALL_BYTES: usize = 16 * 1024;
 
-/// Why a body is refused.
+/// The reason why a request body is rejected.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum BodyRefusal {
     /// A record or the body is too large to be kept in full.
     TooLarge(String),
-    /// It has records that cannot be read, and that the sink cannot keep.
+    /// The body has unreadable records, and the sink cannot keep them as rejected records.
     Unreadable(String),
 }
 
-/// False if [`admit`] would accept the body for certain.
+/// Whether the body must be checked. False if [`admit`] is certain to accept it.
 pub(super) fn is_needed(spec: &Spec, body: &[u8]) -> bool {
     !body.is_empty() && (body.len() > SMALL_BYTES || spec.sink.database().is_none())
 }
 
-/// Decodes the body as the flow would, and throws the rows away.
+/// Checks a body by decoding it as the flow would, and discards the rows.
 pub(super) fn admit(spec: &Spec, body: &[u8]) -> Result<(), BodyRefusal> {
     let (mut decoder, mut batch, mut rejected) = (Decoder::new(spec, None), Batch::default(), 0);
     let mut check = |batch: &mut Batch, line: usize| {
@@ -29,7 +29,7 @@ pub(super) fn admit(spec: &Spec, body: &[u8]) -> Result<(), BodyRefusal> {
         rejected += all.len();
         if let Some(cut) = all.iter().find(|it| !it.is_complete()) {
             let why = cut.error.split("; only the first").next().unwrap_or_default();
-            let fix = "send smaller records, or give the codec `each` or a higher `max_line`";
+            let fix = "send smaller records, or set `each` or a higher `max_line` in the codec";
             return Err(BodyRefusal::TooLarge(format!("record {line}: {why}; {fix}")));
         }
         match all.first() {

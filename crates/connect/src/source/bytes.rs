@@ -1,4 +1,4 @@
-//! Reading a plain stream of bytes without owning a buffer.
+//! Reads a byte stream through a per-thread buffer, so that sources do not each need their own.
 
 use std::{
     cell::RefCell,
@@ -9,15 +9,15 @@ use std::{
 
 use tokio::io::{AsyncRead, ReadBuf};
 
-/// The largest piece that is read at once.
+/// Size of the read buffer in bytes, and so the maximum size of one read.
 const SCRATCH: usize = 64 * 1024;
 
 thread_local! {
-    /// One per thread, for all its sources: it is in use only while a piece is being handed over.
+    /// The read buffer, shared by all sources on this thread. It is in use only for the duration of one read.
     static BUFFER: RefCell<Box<[u8]>> = RefCell::new(vec![0; SCRATCH].into());
 }
 
-/// Reads once and hands over what came; an empty piece is the end of the stream.
+/// Reads once and passes the bytes to `take`. An empty slice means the end of the stream.
 pub(super) fn poll_read<S: AsyncRead + Unpin, T>(
     stream: &mut S,
     cx: &mut Context<'_>,

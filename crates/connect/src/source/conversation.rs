@@ -1,4 +1,4 @@
-//! What is said on a connection besides its data: a greeting, signs of life, and answers.
+//! The control messages of a connection: the `hello` steps, keepalives and automatic replies.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -18,27 +18,27 @@ use tokio::time::{Instant, Sleep, sleep, timeout_at};
 use super::{Chunk, End, Source, read_ahead::ReadAhead};
 use crate::codec::{Test, found};
 
-/// A connection that can be spoken on.
+/// A source that can also send messages to its upstream.
 pub(super) trait Line: Source {
-    /// Puts a message on its way. It leaves while the source is polled.
+    /// Queues a message. It is sent while the source is being polled.
     fn say(&mut self, said: Said);
 
-    /// Ready when all that was said has left.
+    /// Ready when all queued messages have been sent.
     fn poll_said(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Reason>>;
 }
 
-/// What is said.
+/// A message to send to the upstream.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Said {
     Text(String),
-    /// A ping of the protocol's own.
+    /// A protocol-level ping, such as a WebSocket ping frame.
     Ping,
 }
 
-/// The values that a flow's texts may name.
+/// The values for the placeholders in a flow's message templates.
 pub(super) struct Names {
     pub(super) position: String,
-    /// What the position's number belongs to, where the feed has that.
+    /// The feed session of the position, if the flow uses `position.session`.
     pub(super) session: Option<String>,
     pub(super) params: BTreeMap<String, String>,
     /// The parameters that may come from a catalog's row.
@@ -56,16 +56,16 @@ impl Names {
     }
 }
 
-/// What a flow says on its connection.
+/// The messages that a flow sends and expects on its connection.
 pub(super) struct Script {
     steps: Vec<Turn>,
     keepalive: Option<(Duration, Said)>,
     replies: Vec<Reply>,
     names: Names,
-    /// What ends each message.
+    /// The terminator appended to each message.
     ending: &'static str,
     read_ahead: ReadAhead,
-    /// When the attempt that waits for the greeting gives up.
+    /// Deadline for completing the `hello` steps.
     until: Instant,
 }
 
@@ -76,12 +76,13 @@ enum Turn {
 
 struct Reply {
     to: Test,
-    /// None: nothing is said.
+    /// The reply template. With `None`, the matching message is dropped without a reply.
     template: Option<String>,
 }
 
 impl Script {
-    /// `ending` follows each message but a plain `hello`, unless it is there already.
+    /// Builds the script of a flow. `ending` is appended to each message that lacks it, except for a `hello` that is a
+    /// single string.
     pub(super) fn of(document: &Document, names: Names, ending: &'static str, until: Instant) -> Script {
         let Talk { hello, keepalive, answers } = document.source.talk();
         let fill =
@@ -121,11 +122,11 @@ fn ended(mut text: String, ending: &str) -> String {
     text
 }
 
-/// Goes through the greeting. A flow that has nothing to say afterwards gets its bare connection.
+/// Runs the `hello` steps. Returns the unwrapped connection if the flow has nothing more to send afterwards.
 pub(super) async fn begin<L: Line + 'static>(line: L, script: Script) -> Result<Box<dyn Source>, Reason> {
     let Script { steps, keepalive, replies, names, ending, read_ahead, until } = script;
     let mut talk = Conversation { line, early: VecDeque::new(), read_ahead, beat: None, replies, names, ending };
-    // An answer cannot have come before what it answers.
+    // Look for an expected response only among the messages received after the last send.
     let mut from = 0;
     for step in steps {
         match step {
@@ -138,7 +139,7 @@ pub(super) async fn begin<L: Line + 'static>(line: L, script: Script) -> Result<
         }
     }
     if talk.replies.is_empty() {
-        // Nobody listens any more.
+        // No more messages need to be matched, so pass on the buffered partial line as ordinary data.
         talk.early.extend(talk.read_ahead.rest().map(|rest| (rest, End::Open)));
     }
     if keepalive.is_none() && talk.replies.is_empty() && talk.early.is_empty() {
@@ -148,15 +149,15 @@ pub(super) async fn begin<L: Line + 'static>(line: L, script: Script) -> Result<
     Ok(Box::new(talk))
 }
 
-/// How much of an unexpected answer is shown, in bytes.
+/// Maximum number of bytes quoted from an unexpected response.
 const LAST_WORDS: usize = 300;
-/// So much may come before an answer that is waited for, in bytes.
+/// Maximum number of bytes that may arrive before an expected response.
 const EARLY_MAX: usize = 8 * 1024 * 1024;
 
-/// A connection on which more is said than a greeting.
+/// A connection that sends keepalives or replies, or that holds data received during the `hello` steps.
 struct Conversation<L> {
     line: L,
-    /// What came during the greeting and is data.
+    /// Data that arrived during the `hello` steps.
     early: VecDeque<(Vec<u8>, End)>,
     read_ahead: ReadAhead,
     beat: Option<Beat>,
@@ -172,7 +173,8 @@ struct Beat {
 }
 
 impl<L: Line> Conversation<L> {
-    /// Waits for the answer and takes it out of what came `early`; gives the place where it was.
+    /// Waits for the expected response, removes it from `early` unless it is in an array with data, and returns its
+    /// index.
     async fn expect(&mut self, mut test: Test, from: usize, until: Instant) -> Result<usize, Reason> {
         let (mut seen, mut came) = (from, 0);
         loop {
@@ -196,22 +198,25 @@ impl<L: Line> Conversation<L> {
                     self.answer_from(seen, &mut test);
                     continue;
                 }
-                Ok(Ok(())) => Reason::new(Code::SourceFailed, "the upstream sends much and no answer"),
+                Ok(Ok(())) => {
+                    Reason::new(Code::SourceFailed, "the upstream sent too much data without the expected response")
+                }
                 Ok(Err(reason)) => reason,
-                Err(_) => Reason::new(Code::SourceFailed, "the upstream does not answer as the flow expects"),
+                Err(_) => Reason::new(Code::SourceFailed, "the upstream did not send the expected response in time"),
             };
             let last = self.early.iter().skip(from).last().map_or_else(
-                || "it said nothing".to_owned(),
+                || "received nothing".to_owned(),
                 |(message, _)| {
                     let words = &message[..message.len().min(LAST_WORDS)];
-                    format!("it said last: {}", String::from_utf8_lossy(words).trim())
+                    format!("last message received: {}", String::from_utf8_lossy(words).trim())
                 },
             );
             return Err(Reason::new(wrong.code, format!("{}; waited for {test}; {last}", wrong.detail)));
         }
     }
 
-    /// Answers what was asked meanwhile: an upstream may wait for that before it goes on.
+    /// Replies to the messages that arrived during a `hello` step, because the upstream may wait for a reply before it
+    /// continues.
     fn answer_from(&mut self, mut at: usize, awaited: &mut Test) {
         while let Some((message, _)) = self.early.get(at) {
             let answer = match awaited.find(message) {
@@ -260,7 +265,7 @@ impl<L: Line> Source for Conversation<L> {
         if let Poll::Ready(Err(_)) = read {
             read_ahead.rest().into_iter().for_each(|rest| take(Chunk { bytes: &rest, end: End::Open }));
         }
-        // They leave with the next poll, which comes at once: there may be more.
+        // The replies are sent on the next poll, which follows immediately because more data may be ready.
         answers.into_iter().for_each(|answer| line.say(Said::Text(answer)));
         read
     }
@@ -274,10 +279,10 @@ impl<L: Line> Source for Conversation<L> {
     }
 }
 
-/// What a message is answered.
+/// The automatic reply to a message.
 struct AutoReply {
     text: Option<String>,
-    /// False if the question stood among data.
+    /// False if the matching message was in an array together with data.
     is_alone: bool,
 }
 

@@ -1,4 +1,4 @@
-//! A TCP connection that notices when its other end is gone.
+//! Opens TCP connections, with keepalive probes to detect a dead peer.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -12,22 +12,22 @@ use tokio::net::TcpStream;
 use super::names;
 use crate::{attempts::first_of, descriptors};
 
-/// A silent connection is asked for a sign of life after this long, ...
+/// Idle time before the first TCP keepalive probe.
 const PROBE_AFTER: Duration = Duration::from_secs(15);
-/// ... and again after this long, ...
+/// Interval between TCP keepalive probes.
 const PROBE_EVERY: Duration = Duration::from_secs(5);
-/// ... and given up after so many questions without an answer.
+/// Number of unanswered keepalive probes after which the connection is closed.
 const PROBES: u32 = 3;
 
-/// The next of a name's addresses is tried when the one before has not answered for so long (RFC 8305).
+/// Delay before the next address of a host is tried while the previous attempt is still pending (RFC 8305).
 const HEAD_START: Duration = Duration::from_millis(250);
 
-/// Connects to `host:port`, at whichever of its addresses answers.
+/// Connects to `host:port`, using the first of its addresses that accepts.
 pub(super) async fn dial(address: &str) -> Result<TcpStream, Reason> {
     dial_where(address, |_| true).await
 }
 
-/// The same, at those of its addresses that are allowed.
+/// Like `dial`, but tries only the addresses for which `is_allowed` returns true.
 pub(crate) async fn dial_where(address: &str, is_allowed: impl Fn(IpAddr) -> bool) -> Result<TcpStream, Reason> {
     let unreachable = |error: &dyn std::fmt::Display| {
         Reason::new(Code::SourceUnreachable, format!("cannot connect to {address}: {error}"))
@@ -35,20 +35,21 @@ pub(crate) async fn dial_where(address: &str, is_allowed: impl Fn(IpAddr) -> boo
     let addresses = names::addresses(address).await.map_err(|error| unreachable(&error))?;
     let (addresses, refused): (Vec<_>, Vec<_>) = addresses.into_iter().partition(|it| is_allowed(it.ip()));
     if addresses.is_empty() && !refused.is_empty() {
-        return Err(unreachable(&"it is outside of the networks that may be called"));
+        return Err(unreachable(&"the address is outside the allowed networks"));
     }
     let stream = any_of(addresses).await.map_err(|refusals| match refusals.into_iter().next() {
         Some(Refusal::NoRoom(reason)) => reason,
         Some(Refusal::Failed(error)) => unreachable(&error),
-        None => unreachable(&"the name has no address"),
+        None => unreachable(&"the host name resolves to no address"),
     })?;
-    // What is sent is a hello or a pong: small, and waited for.
+    // Disable Nagle's algorithm. Outgoing messages are hellos and pongs, which are small and which the upstream waits
+    // for.
     stream.set_nodelay(true).map_err(|error| unreachable(&error))?;
     keep_alive(&stream).map_err(|error| unreachable(&error))?;
     Ok(stream)
 }
 
-/// Why there is no connection: because of this node, or of the other end.
+/// Why a connection attempt failed: this node is out of file descriptors, or the connect call failed.
 enum Refusal {
     NoRoom(Reason),
     Failed(std::io::Error),
@@ -62,13 +63,13 @@ async fn any_of(addresses: Vec<SocketAddr>) -> Result<TcpStream, Vec<Refusal>> {
     first_of(attempts, HEAD_START).await
 }
 
-/// A half-open connection says nothing for ever, like a quiet feed. Only probes tell them apart.
+/// Enables TCP keepalive. Without probes, a half-open connection is indistinguishable from an idle feed.
 fn keep_alive(stream: &TcpStream) -> rustix::io::Result<()> {
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, PROBE_AFTER)?;
     sockopt::set_tcp_keepintvl(stream, PROBE_EVERY)?;
     sockopt::set_tcp_keepcnt(stream, PROBES)?;
-    // While something that was sent is not acknowledged, Linux does not ask but sends it again, for 15 minutes.
+    // Linux sends no probes while data is unacknowledged, and retransmits for 15 minutes instead. Limit that time too.
     #[cfg(target_os = "linux")]
     sockopt::set_tcp_user_timeout(stream, (PROBE_AFTER + PROBE_EVERY * PROBES).as_millis() as u32)?;
     Ok(())
@@ -88,10 +89,14 @@ mod tests {
         assert_eq!(found_dead, Duration::from_secs(30));
         assert!(stream.nodelay().unwrap());
         #[cfg(target_os = "linux")]
-        assert_eq!(sockopt::tcp_user_timeout(&stream).unwrap(), 30_000, "also while something was sent");
+        assert_eq!(
+            sockopt::tcp_user_timeout(&stream).unwrap(),
+            30_000,
+            "the timeout also applies with unacknowledged data"
+        );
     }
 
-    /// An address that answers nothing at all: its queue is full.
+    /// Returns a listener that never responds to new connections, because its backlog is full.
     async fn silent() -> (std::net::TcpListener, Vec<TcpStream>) {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         rustix::net::listen(&listener, 0).unwrap();
@@ -108,7 +113,7 @@ mod tests {
         let alive = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let addresses = [&silent, &alive].map(|listener| listener.local_addr().unwrap());
         let found = tokio::time::timeout(Duration::from_secs(20), any_of(addresses.into())).await;
-        let Ok(Ok(stream)) = found else { panic!("nobody answered") };
+        let Ok(Ok(stream)) = found else { panic!("no address accepted the connection") };
         assert_eq!(stream.peer_addr().unwrap(), addresses[1]);
     }
 }

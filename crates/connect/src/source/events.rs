@@ -1,4 +1,4 @@
-//! Server-sent events as lines of JSON: pure, and the same lines whatever the cuts between reads.
+//! Converts server-sent events to JSON lines. Does no I/O, and the output does not depend on how the input is split.
 
 use std::time::Duration;
 
@@ -6,15 +6,17 @@ use serde::de::IgnoredAny;
 
 use super::{Chunk, End};
 
-/// A server's `retry` is heeded up to this.
+/// Upper limit for the `retry` delay that a server requests.
 const RETRY_MAX: Duration = Duration::from_secs(3600);
 
-/// An event stream, as far as it was read. An event without its blank line is none.
+/// A parser for an event stream. An event is emitted only when its terminating blank line arrives.
 #[derive(Default)]
 pub(super) struct Events {
-    /// So many bytes of a line and of an event are kept; its record is then too long, and is set aside.
+    /// Maximum number of bytes kept for a line or an event. An event that reaches this size is later rejected as too
+    /// long.
     most: usize,
-    /// False where positions rise: an event with the id of the one before would be dropped as its repetition.
+    /// Whether an event without an ID inherits the previous one. False with `order: increasing`, where such an event
+    /// would be dropped as a repeat.
     inherits_id: bool,
     line: Vec<u8>,
     has_begun: bool,
@@ -22,16 +24,16 @@ pub(super) struct Events {
     id: Vec<u8>,
     kind: Vec<u8>,
     data: Vec<u8>,
-    /// The event under way has an `id` field, which may be empty.
+    /// Whether the current event has an `id` field, which may be empty.
     has_id: bool,
-    /// The flow's position is the id, so an id counts without a record, too.
+    /// Whether the flow's position is the event ID. If so, an ID without data also moves the position.
     pub(super) resumes_by_id: bool,
-    /// The pause that the server asks for before each further request.
+    /// The delay that the server requested before each later request.
     pub(super) retry: Option<Duration>,
 }
 
 impl Events {
-    /// `last_id` is for events without one; none if they are to have none.
+    /// Creates a parser. Events without an ID inherit `last_id`; pass `None` to disable inheritance.
     pub(super) fn new(max_line: usize, last_id: Option<&str>) -> Events {
         Events {
             most: max_line + 16,
@@ -41,7 +43,7 @@ impl Events {
         }
     }
 
-    /// Gives each event that these bytes complete, as a line.
+    /// Parses `bytes`, and passes each completed event to `take` as a JSON line.
     pub(super) fn read(&mut self, mut bytes: &[u8], take: &mut dyn FnMut(Chunk<'_>)) {
         while let [first, rest @ ..] = bytes {
             if std::mem::take(&mut self.after_cr) && *first == b'\n' {
@@ -59,7 +61,7 @@ impl Events {
         }
     }
 
-    /// A comment is a field without a name.
+    /// Parses one field. A comment is a field with an empty name, and is ignored.
     fn field(&mut self, line: &[u8]) {
         let (name, value) = memchr::memchr(b':', line).map_or((line, &[][..]), |at| (&line[..at], &line[at + 1..]));
         let value = value.strip_prefix(b" ").unwrap_or(value);
@@ -89,14 +91,15 @@ impl Events {
             quote(if kind.is_empty() { b"message" } else { &kind }, &mut record);
             record.extend(br#","data":"#);
             match serde_json::from_slice::<IgnoredAny>(&data) {
-                // JSON has line breaks between its parts only.
+                // Valid JSON has line breaks only between tokens, so they can be replaced with spaces.
                 Ok(_) => record.extend(data.iter().map(|byte| if *byte == b'\n' { b' ' } else { *byte })),
                 Err(_) => quote(&data, &mut record),
             }
             record.extend(b"}\n");
             take(Chunk { bytes: &record, end: End::Open });
         }
-        // A record carries its own id, but an empty one clears the position. Ids that rise are never cleared.
+        // Report the ID separately if there is no record to carry it, or if it is empty and so clears the position.
+        // Increasing IDs are never cleared.
         let is_position = if self.id.is_empty() { self.inherits_id } else { !has_data };
         if std::mem::take(&mut self.has_id) && self.resumes_by_id && is_position {
             take(Chunk { bytes: &self.id, end: End::Position });
@@ -111,7 +114,7 @@ fn append(to: &mut Vec<u8>, bytes: &[u8], most: usize) {
     to.extend(&bytes[..bytes.len().min(most - to.len())]);
 }
 
-/// Byte by byte, so that what is not UTF-8 reaches the codec, which sets it aside as it came.
+/// Writes `text` as a JSON string. Works on bytes, so that invalid UTF-8 reaches the codec and is rejected unchanged.
 fn quote(text: &[u8], out: &mut Vec<u8>) {
     out.push(b'"');
     for byte in text {

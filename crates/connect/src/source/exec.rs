@@ -1,4 +1,4 @@
-//! The standard output of a command that the operator listed.
+//! The `exec` source, which reads the standard output of a command configured by the operator.
 
 use std::{
     collections::BTreeMap,
@@ -27,15 +27,15 @@ use super::{
     tcp::poll_send,
 };
 
-/// What a command keeps of the node's environment. Nothing else: a node's environment holds the
+/// The environment variables that a command inherits. All others are removed, because a node's environment holds the
 /// secrets of all its flows.
 const ENVIRONMENT: [&str; 10] =
     ["PATH", "HOME", "USER", "LOGNAME", "LANG", "LC_ALL", "TZ", "TMPDIR", "SSL_CERT_FILE", "SSL_CERT_DIR"];
-/// How much of what a command last complained about goes into the reason, in bytes.
+/// Maximum number of bytes from the end of a command's standard error that are quoted in a reason.
 const LAST_WORDS: usize = 1024;
-/// How long a command that has closed its output may take to exit by itself.
+/// Maximum time to wait for a command to exit after it has closed its output.
 const EXIT_WITHIN: Duration = Duration::from_secs(1);
-/// How long a command may take to end once it was asked to (SIGTERM), before it is killed.
+/// Maximum time to wait for a command to exit after SIGTERM, before it is killed.
 const END_WITHIN: Duration = Duration::from_secs(2);
 
 /// The commands that a node may run, by the name that flows use: `[exec.NAME] command = [..]`.
@@ -43,17 +43,18 @@ const END_WITHIN: Duration = Duration::from_secs(2);
 pub struct ExecList(BTreeMap<String, Vec<String>>);
 
 impl ExecList {
-    /// From name to argument vector, the program first. An empty vector counts as not listed.
+    /// Creates the list from pairs of name and argument vector, with the program first. Empty vectors are ignored.
     pub fn new(commands: impl IntoIterator<Item = (String, Vec<String>)>) -> ExecList {
         ExecList(commands.into_iter().filter(|(_, argv)| !argv.is_empty()).collect())
     }
 
-    /// The names, in order.
+    /// Returns the names of the commands in sorted order.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.0.keys().map(String::as_str)
     }
 
-    /// Runs a listed command to its end, and gives what it has printed: at most so many bytes, and only if it ended well.
+    /// Runs a configured command to completion and returns its output. Fails if the output exceeds `max_bytes` or the
+    /// command does not exit successfully.
     pub(crate) async fn output(&self, name: &str, most: usize) -> Result<Vec<u8>, Reason> {
         let child = spawner::spawn(name, self.command(name)?).await?;
         let (mut running, mut printed) =
@@ -61,7 +62,7 @@ impl ExecList {
         drop(running.stdin.take());
         while std::future::poll_fn(|cx| running.poll_next(cx, &mut |chunk| printed.extend(chunk.bytes))).await {
             if printed.len() > most {
-                let detail = format!("the command {name:?} prints more than {} MiB", most >> 20);
+                let detail = format!("the command {name:?} printed more than {} MiB", most >> 20);
                 return Err(Reason::new(Code::SourceFailed, detail));
             }
         }
@@ -73,7 +74,8 @@ impl ExecList {
         let Some((program, arguments)) = self.0.get(name).and_then(|argv| argv.split_first()) else {
             let listed: Vec<&str> = self.names().collect();
             let detail = format!(
-                "this node lists no command {name:?} (it lists [{}]); add [exec.{name}] to its tenure.toml",
+                "the command {name:?} is not configured on this node (it has [{}]); add [exec.{name}] to its \
+                 tenure.toml",
                 listed.join(", ")
             );
             return Err(Reason::new(Code::ExecNotListed, detail));
@@ -86,8 +88,8 @@ impl ExecList {
     }
 }
 
-/// Starts a listed command, without a shell, and says on its standard input what there is to say. That stays open:
-/// its end tells the command, and whatever it started, that the flow has ended.
+/// Starts a configured command without a shell, and writes the flow's `hello` to its standard input. Standard input
+/// stays open, so that its closing signals the end of the flow to the command and its descendants.
 pub(super) async fn open(
     list: Arc<ExecList>,
     name: &str,
@@ -102,9 +104,9 @@ pub(super) async fn open(
 /// A command as a source.
 enum Feed {
     Running(Box<Running>),
-    /// Its output has ended; it is being asked why.
+    /// The command's output has ended, and its exit status is being collected.
     Ending(BoxFuture<'static, Reason>),
-    /// It was asked to end.
+    /// The command has been sent SIGTERM.
     Closing(BoxFuture<'static, ()>),
 }
 
@@ -115,7 +117,7 @@ impl Source for Feed {
                 Feed::Ending(reason) => {
                     let reason = ready!(reason.as_mut().poll(cx));
                     if reason.code == Code::SourceClosed {
-                        // It ended well, so what it said last is whole.
+                        // The command exited successfully, so its last line is complete even without a line break.
                         take(Chunk { bytes: &[], end: End::Record });
                     }
                     return Poll::Ready(Err(reason));
@@ -157,7 +159,7 @@ impl Line for Feed {
 }
 
 impl Feed {
-    /// The command, if it still runs and nobody has asked it to end.
+    /// Takes the command out, if it is still running and is not being shut down.
     fn take(&mut self) -> Option<Box<Running>> {
         match self {
             Feed::Running(_) => match std::mem::replace(self, Feed::Closing(Box::pin(std::future::ready(())))) {
@@ -171,16 +173,16 @@ impl Feed {
 
 struct Running {
     name: Box<str>,
-    /// Declared before the child: the group ends while its first member still holds its number.
+    /// Declared before `child`, so that the group is killed while its leader still holds the process ID.
     group: Group,
     child: Child,
     stdin: Option<ChildStdin>,
     stdout: Option<ChildStdout>,
     stderr: Option<ChildStderr>,
     last_words: Vec<u8>,
-    /// What was said and has not left yet.
+    /// Bytes queued for the command's standard input.
     out: Vec<u8>,
-    /// What it was told and may repeat.
+    /// The secrets passed to the command, which are redacted from its error output.
     secrets: SourceSecrets,
 }
 
@@ -191,7 +193,7 @@ impl Running {
         Running { name, group, child, stdin, stdout, stderr, last_words: Vec::new(), out: Vec::new(), secrets }
     }
 
-    /// True when a chunk was handed over, false at the end of the output.
+    /// Returns true after passing a chunk to `take`, and false at the end of the output.
     fn poll_next(&mut self, cx: &mut Context<'_>, take: &mut dyn FnMut(Chunk<'_>)) -> Poll<bool> {
         self.listen(cx);
         let _leaving = self.poll_said(cx);
@@ -203,7 +205,8 @@ impl Running {
         .map(|read| read.unwrap_or(false))
     }
 
-    /// A command that does not listen has closed its input. What it says or how it exits tells more.
+    /// Flushes the queued input. A write error is ignored: the command has closed its input, and its output or exit
+    /// status will explain more.
     fn poll_said(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if let (Some(stdin), false) = (&mut self.stdin, self.out.is_empty())
             && ready!(poll_send(stdin, cx, &mut self.out)).is_err()
@@ -213,13 +216,14 @@ impl Running {
         Poll::Ready(())
     }
 
-    /// Reads complaints as they come, so that they never block the command, and keeps the last.
+    /// Drains standard error so that it never blocks the command. Logs each line, and keeps the last bytes for the
+    /// reason.
     fn listen(&mut self, cx: &mut Context<'_>) {
         while let Some(stderr) = &mut self.stderr {
             let (words, name, secrets) = (&mut self.last_words, &self.name, &self.secrets);
             match poll_read(stderr, cx, |bytes| {
                 for line in secrets.hidden(String::from_utf8_lossy(bytes).into_owned()).lines() {
-                    info!(command = %name, "it says: {:?}", line.chars().take(LAST_WORDS).collect::<String>());
+                    info!(command = %name, "command wrote to stderr: {:?}", line.chars().take(LAST_WORDS).collect::<String>());
                 }
                 words.extend_from_slice(bytes);
                 words.drain(..words.len().saturating_sub(LAST_WORDS));
@@ -232,8 +236,8 @@ impl Running {
         }
     }
 
-    /// A command may have something to put in order, such as a lock file; and so may what it started. That is over when
-    /// nobody holds its outputs any more.
+    /// Sends SIGTERM and gives the command and its descendants time to clean up, for example to remove a lock file.
+    /// They are finished when no process holds the output pipes open.
     async fn asked_to_end(mut self: Box<Self>) {
         drop(self.stdin.take());
         self.group.signal(Signal::TERM);
@@ -263,7 +267,7 @@ impl Running {
                 if self.stderr.is_some() { Poll::Pending } else { Poll::Ready(()) }
             }),
         );
-        // A descendant may hold the pipe open; what came until now is enough.
+        // A descendant may keep the pipe open, so use whatever has arrived by the timeout.
         let _late = heard.await;
         let exit = timeout(EXIT_WITHIN, self.child.wait()).await;
         self.group.kill();
@@ -276,19 +280,20 @@ impl Running {
             None => "closed its output without exiting and was killed".to_owned(),
         };
         let words = String::from_utf8_lossy(&self.last_words);
-        let said = if words.trim().is_empty() { String::new() } else { format!("; it said last: {}", words.trim()) };
+        let said =
+            if words.trim().is_empty() { String::new() } else { format!("; last error output: {}", words.trim()) };
         let code = if exit.is_some_and(|status| status.success()) { Code::SourceClosed } else { Code::SourceFailed };
         Reason::new(code, format!("the command {:?} {how}{said}", self.name))
     }
 }
 
-/// A command and all that it started, unless they moved to a group of their own.
+/// The process group of a command. It includes all descendants that did not move to another group.
 struct Group(Option<Pid>);
 
 impl Group {
     fn signal(&self, signal: Signal) {
         if let Some(group) = self.0 {
-            // An error means that nobody is left.
+            // An error means that the group has no processes left.
             let _gone = kill_process_group(group, signal);
         }
     }

@@ -18,10 +18,10 @@ use tokio_tungstenite::tungstenite::protocol::frame::{
 
 use crate::record::REJECTED_KEEP;
 
-/// The longest header of a frame.
+/// Maximum length of a frame header, in bytes.
 const MAX_HEADER: usize = 14;
 
-/// A stream of frames in which no message is longer than a limit.
+/// Wraps a stream of WebSocket frames, and truncates every message that exceeds a limit.
 pub(super) struct FrameLimit<S> {
     stream: S,
     filter: Filter,
@@ -32,17 +32,17 @@ pub(super) struct FrameLimit<S> {
 #[derive(Default)]
 struct Filter {
     limit: u64,
-    /// The start of a header.
+    /// The bytes received so far of an incomplete frame header.
     header: Vec<u8>,
-    /// How many bytes of the current frame are still to be passed on, and then to be dropped.
+    /// The number of bytes of the current frame that remain to be passed on. The next `dropping` bytes are discarded.
     passing: u64,
     dropping: u64,
     /// The length of the current message so far.
     length: u64,
-    /// How many messages have ended here, and how many the library has delivered.
+    /// The number of messages that have passed this filter. `delivered` counts those that the library has returned.
     ended: u64,
     delivered: u64,
-    /// The number and the real length of each shortened message that is not delivered yet.
+    /// The sequence number and original length of each truncated message that has not been delivered yet.
     shortened: VecDeque<(u64, u64)>,
 }
 
@@ -54,7 +54,7 @@ impl<S> FrameLimit<S> {
         Ok(FrameLimit { stream, filter, ready })
     }
 
-    /// To be called once for each message of data. Returns its real length if it was shortened.
+    /// Must be called once for each data message. Returns the message's original length if it was truncated.
     pub(super) fn delivered(&mut self) -> Option<u64> {
         let Filter { delivered, shortened, .. } = &mut self.filter;
         *delivered += 1;
@@ -79,7 +79,7 @@ impl Filter {
         Ok(())
     }
 
-    /// Reads a header, or its start. Returns how many bytes of the input that took.
+    /// Reads all or part of a frame header. Returns the number of input bytes consumed.
     fn header(&mut self, input: &[u8], out: &mut VecDeque<u8>) -> io::Result<usize> {
         let before = self.header.len();
         self.header.extend(&input[..input.len().min(MAX_HEADER - before)]);
@@ -91,7 +91,8 @@ impl Filter {
         self.header.clear();
         self.passing = length;
         if let OpCode::Data(kind) = header.opcode {
-            // Text that is cut, or is not UTF-8, would fail the connection. The codec rejects only that record.
+            // Relabel text as binary, because the library fails the connection on truncated or invalid UTF-8. The codec
+            // rejects only the affected record.
             header.opcode = OpCode::Data(if kind == Data::Text { Data::Binary } else { kind });
             let before = std::mem::take(&mut self.length);
             let total = before.saturating_add(length);
@@ -125,7 +126,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for FrameLimit<S> {
             ready!(Pin::new(&mut *stream).poll_read(cx, buf))?;
             let read = &buf.filled()[start..];
             if read.len() as u64 <= filter.passing {
-                // Nothing but payload, or the end of the stream.
+                // Fast path: the bytes are all payload, or the stream has ended.
                 filter.passing -= read.len() as u64;
                 return Poll::Ready(Ok(()));
             }
@@ -136,7 +137,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for FrameLimit<S> {
         buf.put_slice(&ready.make_contiguous()[..length]);
         ready.drain(..length);
         if ready.is_empty() {
-            // Feeds are many and mostly idle.
+            // Free the buffer, because a node has many feeds and most are idle.
             *ready = VecDeque::new();
         }
         Poll::Ready(Ok(()))

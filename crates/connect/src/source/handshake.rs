@@ -1,4 +1,4 @@
-//! The opening of a WebSocket (RFC 6455, section 4), as lenient as servers need it.
+//! The WebSocket opening handshake (RFC 6455, section 4), with the leniency that real servers require.
 
 use tenure_core::{
     flow::{Reason, reason::Code},
@@ -15,30 +15,30 @@ use super::{
     upstreams::Call,
 };
 
-/// An answer's head may be as long as this.
+/// Maximum size of the response headers, in bytes.
 const HEAD_MAX: usize = 64 * 1024;
-/// So many headers are read.
+/// Maximum number of response headers.
 const HEADERS_MAX: usize = 128;
 
-/// What is asked for.
+/// The parameters of an upgrade request.
 pub(super) struct Request<'r> {
-    /// `host`, or `host:port` where that is not the usual one.
+    /// `host`, or `host:port` if the port is not the default.
     pub(super) host: &'r str,
-    /// With its parameters; never empty.
+    /// The path and query string. Never empty.
     pub(super) path: &'r str,
-    /// Who asks.
+    /// The flow that makes the request.
     pub(super) flow: &'r FlowId,
     pub(super) subprotocols: &'r [String],
     pub(super) headers: &'r [(String, String)],
 }
 
-/// Asks for a WebSocket; gives what came after the answer.
+/// Performs the handshake. Returns any bytes that arrived after the response.
 pub(super) async fn shake<S>(stream: &mut S, place: &str, request: Request<'_>, call: &Call) -> Result<Vec<u8>, Reason>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     let failed = |detail: &dyn std::fmt::Display| {
-        Reason::new(Code::SourceFailed, format!("{place} opened no WebSocket: {detail}"))
+        Reason::new(Code::SourceFailed, format!("WebSocket handshake with {place} failed: {detail}"))
     };
     let key = generate_key();
     stream.write_all(request.text(&key).as_bytes()).await.map_err(|error| failed(&error))?;
@@ -54,14 +54,14 @@ where
             None => (),
         }
         if came.len() > HEAD_MAX {
-            return Err(failed(&"its answer has no end"));
+            return Err(failed(&"the response headers are too large"));
         }
         let read = stream.read_buf(&mut came).await;
         if !matches!(read, Ok(1..)) {
             call.was_closed();
         }
         if read.map_err(|error| failed(&error))? == 0 {
-            return Err(failed(&"it closed the connection without an answer"));
+            return Err(failed(&"the server closed the connection without a response"));
         }
     };
     let rest = came.split_off(end);
@@ -78,13 +78,16 @@ where
         };
         refusal.heed(call, request.flow);
         let words = refusal.words(answer.body(stream, rest).await);
-        return Err(Reason::new(Code::SourceFailed, format!("{place} answered {words} and opened no WebSocket")));
+        return Err(Reason::new(
+            Code::SourceFailed,
+            format!("{place} responded with {words} instead of opening a WebSocket"),
+        ));
     }
     answer.check(&key, request.subprotocols).map_err(|wrong| failed(&wrong))?;
     Ok(rest)
 }
 
-/// True for a response such as `103 Early Hints`, which the real one follows.
+/// True for an interim response such as `103 Early Hints`, which is followed by the final response.
 fn is_interim(head: &[u8]) -> bool {
     head.split(|byte| *byte == b' ')
         .nth(1)
@@ -117,7 +120,7 @@ impl UpgradeResponse<'_, '_> {
         std::str::from_utf8(found.value).ok().map(str::trim)
     }
 
-    /// `keep-alive, Upgrade` is as good as `Upgrade`.
+    /// Whether a header's comma-separated list contains `token`. For example, `keep-alive, Upgrade` contains `Upgrade`.
     fn has_token(&self, name: &str, token: &str) -> bool {
         let all = self.0.headers.iter().filter(|header| header.name.eq_ignore_ascii_case(name));
         let mut tokens = all.flat_map(|header| header.value.split(|byte| *byte == b','));
@@ -126,22 +129,24 @@ impl UpgradeResponse<'_, '_> {
 
     fn check(&self, key: &str, offered: &[String]) -> Result<(), String> {
         if !self.has_token("upgrade", "websocket") || !self.has_token("connection", "upgrade") {
-            return Err("its answer speaks of no WebSocket; is there a proxy in between?".to_owned());
+            return Err("the response lacks the WebSocket upgrade headers; check for a proxy in between".to_owned());
         }
         if self.header("sec-websocket-accept") != Some(&*derive_accept_key(key.as_bytes())) {
-            return Err("its answer is to another request".to_owned());
+            return Err("the response's Sec-WebSocket-Accept header does not match the request".to_owned());
         }
         if let Some(extension) = self.header("sec-websocket-extensions").filter(|it| !it.is_empty()) {
-            return Err(format!("it uses the extension {extension}, which was not offered"));
+            return Err(format!("the server uses the extension {extension}, which was not offered"));
         }
         match self.header("sec-websocket-protocol") {
             chosen if offered.is_empty() || offered.iter().any(|name| chosen == Some(name)) => Ok(()),
-            None => Err(format!("it does not speak {}", offered.join(" or "))),
-            Some(chosen) => Err(format!("it speaks {chosen} and not {}", offered.join(" or "))),
+            None => Err(format!("the server does not support the subprotocol {}", offered.join(" or "))),
+            Some(chosen) => {
+                Err(format!("the server chose the subprotocol {chosen} instead of {}", offered.join(" or ")))
+            }
         }
     }
 
-    /// The beginning of what the server says about its status.
+    /// Reads the start of the body of an error response.
     async fn body<S: AsyncRead + Unpin>(&self, stream: &mut S, mut said: Vec<u8>) -> Vec<u8> {
         let length = self.header("content-length").and_then(|length| length.parse().ok()).unwrap_or(WORDS_MAX);
         let all = async {
@@ -151,7 +156,7 @@ impl UpgradeResponse<'_, '_> {
                 }
             }
         };
-        // What has come until then is enough.
+        // On a timeout, use whatever has arrived.
         let _late = timeout(WORDS_WITHIN, all).await;
         said
     }

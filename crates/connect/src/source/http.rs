@@ -1,4 +1,4 @@
-//! A GET whose answer is the feed.
+//! The `http` source, which reads the feed from the response to a GET request.
 
 mod body;
 
@@ -38,19 +38,19 @@ use crate::{
 const REDIRECTS_MAX: usize = 5;
 const EVENT_STREAM: &str = "text/event-stream";
 
-/// A request, everything filled in.
+/// A GET request with all placeholders filled in.
 pub(super) struct Get<'d> {
     document: &'d Document,
     http: &'d HttpSource,
     uri: Uri,
-    /// `host:port`.
+    /// The server's address as `host:port`.
     pub(super) address: String,
-    /// What any server is told.
+    /// Headers that are sent to any server, including the target of a redirect.
     public: HeaderMap,
-    /// What only the server of the flow's own URL is.
+    /// Headers that are sent only to the server in the flow's own URL.
     private: HeaderMap,
     last_id: &'d str,
-    /// That of the previous response to the same request.
+    /// The `ETag` of the previous response to the same request.
     etag: Option<&'d str>,
 }
 
@@ -63,15 +63,15 @@ impl<'d> Get<'d> {
         etag: Option<&'d str>,
     ) -> Result<Get<'d>, Reason> {
         let unusable =
-            |why: &dyn std::fmt::Display| Reason::new(Code::SourceFailed, format!("the source's url: {why}"));
+            |why: &dyn std::fmt::Display| Reason::new(Code::SourceFailed, format!("invalid source URL: {why}"));
         let uri = request::uri(document, &http.url, |name| names.value(name)).map_err(|error| unusable(&error))?;
-        let address = request::address(&uri).ok_or_else(|| unusable(&"it names no host"))?;
+        let address = request::address(&uri).ok_or_else(|| unusable(&"it has no host"))?;
         let last_id = if document.resumes_by_event_id() { &names.position } else { "" };
         let accept = if http.events { EVENT_STREAM } else { "*/*" };
         let public = [
             (ACCEPT, accept),
             (ACCEPT_ENCODING, "identity"),
-            // Some servers never answer 304 to `no-cache`. Both make a cache ask the server.
+            // Some servers never respond with 304 to `no-cache`. Either value makes a cache revalidate with the server.
             (CACHE_CONTROL, if etag.is_some() { "max-age=0" } else { "no-cache" }),
             (IF_NONE_MATCH, etag.unwrap_or_default()),
             (HeaderName::from_static("last-event-id"), last_id),
@@ -82,7 +82,7 @@ impl<'d> Get<'d> {
         Ok(Get { document, http, uri, address, public, private, last_id, etag })
     }
 
-    /// Asks, and judges the head of the answer.
+    /// Sends the request, and checks the status and headers of the response.
     pub(super) async fn open(&self, trust: Trust, call: Call, timeout: Duration) -> Result<Box<dyn Source>, Reason> {
         let response = self.http.response_timeout.map_or(timeout, |span| span.0);
         let answer = self.follow(trust, Timeouts { connect: timeout, response }).await;
@@ -97,7 +97,7 @@ impl<'d> Get<'d> {
             StatusCode::NO_CONTENT if self.http.events && !is_polled => {
                 return Err(Reason {
                     code: Code::SourceEnded,
-                    ..self.failed("answered 204, which means: do not come back")
+                    ..self.failed("responded with 204, which tells the client not to reconnect")
                 });
             }
             StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED => Framing::Lines,
@@ -105,12 +105,14 @@ impl<'d> Get<'d> {
                 let (status, phrase) = (status.as_u16(), status.canonical_reason().unwrap_or_default());
                 let refusal = Refusal { status, phrase, retry_after: header(RETRY_AFTER), location: header(LOCATION) };
                 refusal.heed(&call, &self.document.id);
-                return Err(
-                    self.failed(&format!("answered {}", refusal.words(body.beginning(WORDS_MAX, WORDS_WITHIN).await)))
-                );
+                return Err(self.failed(&format!(
+                    "responded with {}",
+                    refusal.words(body.beginning(WORDS_MAX, WORDS_WITHIN).await)
+                )));
             }
         };
-        // A proxy may end a stream properly in the middle of a line.
+        // A proxy may end a stream cleanly in the middle of a line, so a clean end alone does not prove that the last
+        // line is complete.
         let is_whole = header(CONTENT_LENGTH).is_some() || is_polled && header(TRANSFER_ENCODING).is_some();
         let (end, place) = (if is_whole { End::Record } else { End::Closed }, request::shown(&self.http.url));
         let is_unchanged = head.status == StatusCode::NOT_MODIFIED;
@@ -134,7 +136,8 @@ impl<'d> Get<'d> {
         }))
     }
 
-    /// The first answer that is no redirect. Once that has left the flow's server, it goes without headers and certificate.
+    /// Follows redirects and returns the final response. After a redirect to another server, the flow's headers and
+    /// client certificate are no longer sent.
     async fn follow(&self, trust: Trust, timeouts: Timeouts) -> Result<Response<HttpBody>, Reason> {
         let mut client = HttpClient { reach: Reach::Anywhere, trust };
         let (mut uri, mut is_own) = (self.uri.clone(), true);
@@ -149,12 +152,13 @@ impl<'d> Get<'d> {
             let answer = client.send_with(request, files, Some(timeouts)).await?;
             let Some(next) = redirect(&uri, &answer) else { return Ok(answer) };
             if request::is_secure(&uri) && !request::is_secure(&next) {
-                return Err(self.failed("redirects from https to http, which is not followed"));
+                return Err(self.failed("redirects from https to http, which is not allowed"));
             }
             is_own &= is_same_server(&uri, &next);
             if !is_own && self.document.source.has_position_in_a_header() {
                 return Err(self.failed(
-                    "redirects to another server, which would not get the header with the position; name that server",
+                    "redirects to another server, which would not receive the header with the position; use \
+                     that server's URL instead",
                 ));
             }
             if !is_own {
@@ -165,12 +169,14 @@ impl<'d> Get<'d> {
         Err(self.failed(&format!("redirects more than {REDIRECTS_MAX} times")))
     }
 
-    /// How the body is read, if it is what the flow expects.
+    /// Chooses how to split the body into records. Fails if the content type or encoding does not suit the flow.
     fn framing(&self, headers: &HeaderMap) -> Result<Framing, Reason> {
         let header = |name| Some(headers.get(name)?.to_str().ok()?.split(';').next()?.trim().to_ascii_lowercase());
         if let Some(encoding) = content_coding(headers) {
-            return Err(self
-                .failed(&format!("answers with {encoding}, which is not unpacked; let a command (`exec`) fetch it")));
+            return Err(self.failed(&format!(
+                "responded with the encoding {encoding}, which is not supported; fetch it with an `exec` \
+                 source instead"
+            )));
         }
         let (codec, kind) =
             (&self.document.codec, header(CONTENT_TYPE).unwrap_or_else(|| "no content type".to_owned()));
@@ -184,9 +190,9 @@ impl<'d> Get<'d> {
                 events.resumes_by_id = self.document.resumes_by_event_id();
                 Ok(Framing::Events(events))
             }
-            (true, false) => Err(self.failed(&format!("answers with {kind}, and `events` needs {EVENT_STREAM}"))),
+            (true, false) => Err(self.failed(&format!("responded with {kind}, but `events` requires {EVENT_STREAM}"))),
             (false, true) if wants_json => {
-                Err(self.failed("answers with an event stream; give the source `events: true`"))
+                Err(self.failed("responded with an event stream; set `events: true` in the source"))
             }
             (false, _) if wants_json && ends && (kind.ends_with("/json") || kind.ends_with("+json")) => {
                 Ok(Framing::Message { gathered: Vec::new(), most })
@@ -206,7 +212,7 @@ fn redirect(from: &Uri, answer: &Response<HttpBody>) -> Option<Uri> {
     Url::parse(&from.to_string()).ok()?.join(&String::from_utf8_lossy(location.as_bytes())).ok()?.as_str().parse().ok()
 }
 
-/// The same host and port; from the usual port of http to that of https, too.
+/// Whether both URLs have the same host and port. The default ports of http and https count as the same.
 fn is_same_server(from: &Uri, to: &Uri) -> bool {
     let address = |uri| request::address(uri).unwrap_or_default().to_ascii_lowercase();
     address(from) == address(to) || from.port().is_none() && to.port().is_none() && from.host() == to.host()

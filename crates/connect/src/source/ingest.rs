@@ -1,4 +1,4 @@
-//! Records that are sent here. Their sender is answered when they are durable.
+//! The `ingest` source, which receives records in POST requests. The sender gets its response once they are durable.
 
 use std::{
     collections::HashMap,
@@ -17,20 +17,21 @@ pub use super::admission::BodyRefusal;
 use super::{Chunk, End, Source, admission};
 use crate::secret::{self, is_same};
 
-/// So many bodies may wait for one flow.
+/// Maximum number of request bodies queued for one flow.
 const WAITING_MAX: usize = 16;
 
-/// Checking a body takes a processor, and up to five times the body in memory.
+/// Limits concurrent body checks. Each check occupies a CPU core and uses up to five times the body's size in memory.
 static ADMISSIONS: Semaphore = Semaphore::const_new(2);
 
-/// The flows of a node that take records now. Clones share it.
+/// The ingest flows on this node that currently accept records. Clones share the same state.
 #[derive(Clone, Default)]
 pub struct Inlets(Arc<Mutex<HashMap<FlowId, Inlet>>>);
 
 #[derive(Clone)]
 struct Inlet {
     spec: Arc<Spec>,
-    /// Read for each body, so that a renewed file counts at once.
+    /// The token that senders must present. It is resolved for each body, so that a rotated token file takes effect
+    /// immediately.
     token: Secret,
     posts: mpsc::Sender<Post>,
 }
@@ -40,31 +41,31 @@ struct Post {
     tell: oneshot::Sender<Ingested>,
 }
 
-/// What became of a body.
+/// The outcome of a POST to an ingest flow.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Ingested {
-    /// Its records are durable.
+    /// All records of the body are durable.
     Stored,
-    /// Nothing of it was taken: the flow does not run here now.
+    /// Nothing was stored, because the flow is not currently running on this node.
     NotHere,
-    /// Nothing was taken.
+    /// Nothing was stored, because the sender's token is wrong.
     WrongToken,
-    /// Nothing was taken: too many wait.
+    /// Nothing was stored, because too many requests are queued.
     Busy,
-    /// Nothing was taken, because not all of it could be kept.
+    /// Nothing was stored, because part of the body could not have been kept.
     Refused(BodyRefusal),
-    /// The flow ended over it; some of it may be stored.
+    /// The flow ended while processing the body. Some of its records may be stored.
     Unknown,
 }
 
 impl Inlets {
-    /// Hands a body to that flow.
+    /// Passes a request body to `flow` and waits for the outcome.
     pub async fn post(&self, flow: &FlowId, token: &str, body: Bytes) -> Ingested {
         let Some(inlet) = self.all().get(flow).cloned() else { return Ingested::NotHere };
         match secret::resolve_elsewhere(&inlet.token).await {
             Ok(expected) if is_same(token, &expected) => (),
             Ok(_) => return Ingested::WrongToken,
-            // The file may be in the middle of being replaced.
+            // The token file may be in the middle of being replaced, so let the sender retry.
             Err(_) => return Ingested::NotHere,
         }
         if admission::is_needed(&inlet.spec, &body) {
@@ -101,7 +102,8 @@ impl std::fmt::Debug for Inlets {
     }
 }
 
-/// Hands over all bodies that wait, and no more until those are settled. The pipeline polls again when they are.
+/// The source of an ingest flow. Delivers all queued bodies, and then no more until they are committed. The pipeline
+/// polls it again after the commit.
 struct Feed {
     flow: FlowId,
     inlets: Inlets,
@@ -115,7 +117,10 @@ impl Source for Feed {
             return Poll::Pending;
         }
         if ready!(self.waiting.poll_recv_many(cx, &mut self.taken, WAITING_MAX)) == 0 {
-            return Poll::Ready(Err(Reason::new(Code::SourceClosed, "a later attempt takes the flow's records")));
+            return Poll::Ready(Err(Reason::new(
+                Code::SourceClosed,
+                "a newer attempt of the flow now receives its records",
+            )));
         }
         self.taken.iter_mut().for_each(|post| take(Chunk { bytes: &std::mem::take(&mut post.body), end: End::Record }));
         Poll::Ready(Ok(()))

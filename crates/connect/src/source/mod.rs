@@ -1,4 +1,4 @@
-//! Where bytes come from.
+//! Sources, which read the bytes of a feed from its upstream.
 
 use std::{
     sync::Arc,
@@ -35,42 +35,41 @@ pub(crate) mod tls;
 mod upstreams;
 mod websocket;
 
-/// How long a source may take to be opened, name resolution, handshakes and hello included.
+/// Timeout for opening a source, including name resolution, handshakes and the `hello` steps.
 pub const OPEN_WITHIN: Duration = Duration::from_secs(10);
 
-/// An open feed. Polled rather than awaited, so that a feed that says nothing costs no memory but
-/// its own: there is no future and no buffer while there is nothing to read.
+/// An open feed. It is polled rather than awaited, so that an idle feed needs neither a future nor a read buffer.
 pub trait Source: Send {
-    /// Hands what has come to `take`. `Ready(Ok)` means that there may be more at
-    /// once; `Pending` that the task of `cx` will be woken. An error is the end of the feed, which
-    /// must not be polled after it. Nothing is lost by not polling for a while.
+    /// Passes the available data to `take`. `Ready(Ok)` means that more may be available immediately, and `Pending`
+    /// that the task of `cx` will be woken. An error ends the feed, which must not be polled again. No data is lost if
+    /// the source is not polled for a while.
     fn poll_next(&mut self, cx: &mut Context<'_>, take: &mut dyn FnMut(Chunk<'_>)) -> Poll<Result<(), Reason>>;
 
-    /// Tells the other end that this is the end; ready when it has had the time for it. Dropping a source ends it
-    /// at once.
+    /// Closes the source gracefully. Ready once the peer has had time to react. Dropping a source closes it
+    /// immediately.
     fn poll_close(&mut self, _cx: &mut Context<'_>) -> Poll<()> {
         Poll::Ready(())
     }
 
-    /// All that it has handed over so far is durable.
+    /// Notifies the source that everything it has delivered so far is durable.
     fn settled(&mut self) {}
 
-    /// After its end: what that means for the next request.
+    /// Returns how the response ended, which affects the next request. Call this after the source has ended.
     fn ending(&self) -> Ending {
         Ending::default()
     }
 
-    /// The encoding of its text, if it names one other than UTF-8.
+    /// Returns the text encoding that the source declared, unless it is UTF-8.
     fn charset(&self) -> Option<&'static Encoding> {
         None
     }
 
-    /// The secrets that it was opened with. Upstreams repeat them in error messages.
+    /// Returns the secrets that the source was opened with. Upstreams may echo them in error messages.
     fn secrets(&self) -> Option<SourceSecrets> {
         None
     }
 
-    /// True if the other end waits for answers or signs of life, which come with polling only.
+    /// True if the upstream expects replies or keepalives, which are sent only while the source is polled.
     fn is_waited_for(&self) -> bool {
         false
     }
@@ -79,50 +78,50 @@ pub trait Source: Send {
 /// How an HTTP response ended.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Ending {
-    /// It was complete, so the source may be opened again within the same attempt.
+    /// The response was complete, so the source may be reopened within the same attempt.
     pub is_complete: bool,
-    /// It said that nothing has changed since the previous response.
+    /// The server reported that nothing has changed since the previous response (304).
     pub is_unchanged: bool,
-    /// The pause that an event stream asked for before each further request.
+    /// The delay that an event stream requested before each later request.
     pub retry: Option<Duration>,
     /// The `ETag` of a complete response to a poll.
     pub etag: Option<Box<str>>,
 }
 
-/// Some bytes of a feed.
+/// A piece of a feed's data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Chunk<'a> {
-    /// The bytes; their borders mean nothing.
+    /// The data. Chunk boundaries are arbitrary unless `end` says otherwise.
     pub bytes: &'a [u8],
-    /// What their end means.
+    /// The meaning of the end of this chunk.
     pub end: End,
 }
 
-/// What the end of a chunk means.
+/// The meaning of the end of a chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum End {
-    /// Nothing.
+    /// The chunk ends at an arbitrary point, and more data may follow.
     Open,
-    /// A record ends here even without a line break: a message is over, or a feed that said so.
+    /// A record ends here even without a line break, because a message is complete or the feed ended cleanly.
     Record,
-    /// The feed is over, and nobody said that this was meant: so closes an upstream that is done, and one that
-    /// was killed. A record counts if it cannot have been meant to go on.
+    /// The feed has ended, but it is unknown whether the upstream finished or was killed. The last record is accepted
+    /// only if it is certainly complete.
     Closed,
-    /// The feed is over, and will not send the record under way again.
+    /// The feed has ended, and will not resend the incomplete record.
     Broken,
-    /// The bytes are the start of a message that was too long to receive. It had so many bytes.
+    /// The bytes are the start of a message that was too long to receive. Contains the message's full length.
     Oversized(u64),
-    /// The bytes are no data, but a position that came without a record.
+    /// The bytes are not data, but a position that arrived without a record.
     Position,
 }
 
-/// Opens sources: the real ones, or a simulator's.
+/// Opens sources. Implemented by the real connectors and by the simulator.
 pub trait Opener: Send + Sync {
-    /// Whether there is room here for one more flow. Asked before anything is opened for it, its sink
-    /// included.
+    /// Checks that this node has the resources for one more flow. Called before anything is opened for the flow,
+    /// including its sink.
     ///
     /// # Errors
-    /// What it waits for.
+    /// Returns the reason why the flow has to wait.
     fn room(&self) -> Result<(), Reason> {
         Ok(())
     }
@@ -132,20 +131,20 @@ pub trait Opener: Send + Sync {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    /// What a flow waits for that is being opened, besides its upstream's answer.
+    /// Returns what is delaying a flow that is being opened, other than its upstream's response.
     fn hurdle(&self, _document: &Document) -> Option<Reason> {
         None
     }
 
-    /// Connects, shakes hands, and says the flow's hello with `position` in it. The future is
-    /// short-lived: whatever it needs is gone once the source is open.
+    /// Connects, performs any handshake, and sends the flow's `hello` with `position` filled in. The future is
+    /// short-lived, so its memory is freed once the source is open.
     fn open(
         &self,
         spec: &Arc<Spec>,
         position: Option<&Position>,
     ) -> BoxFuture<'static, Result<Box<dyn Source>, Reason>>;
 
-    /// As [`Opener::open`], but the feed is empty if it still has that `ETag`.
+    /// Like [`Opener::open`], but returns an empty feed if the resource still has the given `ETag`.
     fn open_if_changed(
         &self,
         spec: &Arc<Spec>,

@@ -1,4 +1,4 @@
-//! From names to addresses, so that a name server that is silent holds up nobody who does not need it.
+//! DNS resolution, arranged so that an unresponsive name server delays only the flows that depend on it.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -14,12 +14,13 @@ use futures_util::{
 };
 use tokio::sync::Semaphore;
 
-/// So many names are looked up at once. Each look-up blocks a thread until the system gives up, whoever still
-/// waits for it, and the threads are needed for files and databases too.
+/// Maximum number of concurrent lookups. Each lookup blocks a thread until the system resolver gives up, even if no
+/// flow is waiting any more, and files and databases need those threads too.
 const AT_ONCE: usize = 256;
-/// So many of them may be of names that were not found the last time: the others have the rest for themselves.
+/// Maximum number of concurrent lookups of names that failed last time. The remaining slots are reserved for other
+/// names.
 const TROUBLED_AT_ONCE: usize = 192;
-/// An answer for which nobody waited any more is still good for the next one who asks.
+/// How long a result that arrived after all callers gave up is kept for the next caller.
 const LATE_MAX: Duration = Duration::from_secs(30);
 
 type Answer = Result<Arc<[SocketAddr]>, Arc<str>>;
@@ -30,15 +31,15 @@ static RESOLVER: Mutex<Option<Resolver>> = Mutex::new(None);
 
 #[derive(Default)]
 struct Resolver {
-    /// What is being looked up. A flow that asks for the same meanwhile gets the same answer.
+    /// The lookups in progress. Flows that request the same name share one lookup.
     asked: HashMap<String, Shared<BoxFuture<'static, Answer>>>,
-    /// What came when everybody had given up.
+    /// Results that arrived after all callers had given up.
     late: HashMap<String, (Instant, Vec<SocketAddr>)>,
-    /// Names that were not found the last time.
+    /// Names whose last lookup failed.
     troubled: HashSet<String>,
 }
 
-/// The addresses of `host:port`, the two families by turns, the system's first choice first.
+/// Resolves `host:port`. The result alternates between IPv4 and IPv6, starting with the system's preferred address.
 pub(super) async fn addresses(place: &str) -> io::Result<Vec<SocketAddr>> {
     if let Ok(address) = place.parse() {
         return Ok(vec![address]);
@@ -61,14 +62,14 @@ fn resolver() -> MutexGuard<'static, Option<Resolver>> {
     RESOLVER.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Takes the question off the list, however it ended.
+/// A guard that removes a lookup from the in-progress map, however the lookup ends.
 struct Question(String);
 
 impl Question {
     fn note(&self, found: &io::Result<Vec<SocketAddr>>) {
         let mut resolver = resolver();
         let resolver = resolver.get_or_insert_default();
-        // The list holds one of them itself.
+        // The in-progress map holds one reference itself, so a waiting caller means more than one.
         let is_awaited = resolver.asked.get(&self.0).is_some_and(|asked| asked.strong_count() > Some(1));
         match found {
             Err(_) => drop(resolver.troubled.insert(self.0.clone())),
@@ -103,10 +104,11 @@ fn look_up(place: &str, is_troubled: bool) -> Shared<BoxFuture<'static, Answer>>
     };
     let told = |found: Result<io::Result<Arc<[SocketAddr]>>, _>| match found {
         Ok(found) => found.map_err(|error| error.to_string().into()),
-        Err(_) => Err("the look-up was given up".into()),
+        Err(_) => Err("the DNS lookup was cancelled".into()),
     };
-    // A task of its own: the one who asked first may be the first to give up. It is started by a flow that waits and
-    // not here, where the list is locked: a runtime that ends drops a new task at once, and with it the question.
+    // Run the lookup in its own task, because the first caller may give up before the others. Spawn it when the future
+    // is first polled, not here where the resolver is locked: a runtime that is shutting down drops a new task
+    // immediately, and dropping the guard takes the same lock.
     async move { told(tokio::spawn(look_up).await) }.boxed().shared()
 }
 
@@ -120,8 +122,8 @@ fn by_turns(found: &[SocketAddr]) -> Vec<SocketAddr> {
     all
 }
 
-/// An address such as `[fe80::1%eth0]:9001` as the system's resolver takes it: without brackets, and with the interface
-/// only if the address is link-local.
+/// Converts an address such as `[fe80::1%eth0]:9001` to the form that the system resolver accepts: without brackets,
+/// and with the interface only if the address is link-local.
 fn with_interface(place: &str) -> Option<String> {
     let (host, port) = place.strip_prefix('[')?.split_once(']')?;
     let (address, _) = host.split_once('%')?;
@@ -158,11 +160,11 @@ mod tests {
     #[tokio::test]
     async fn an_answer_that_comes_late_is_for_the_next_one_who_asks() {
         let place = "localhost:8";
-        // It is asked, and nobody waits.
+        // Start the lookup, then abandon it.
         assert!(addresses(place).now_or_never().is_none());
         let start = Instant::now();
         while !resolver().get_or_insert_default().late.contains_key(place) {
-            assert!(start.elapsed() < Duration::from_secs(30), "no answer");
+            assert!(start.elapsed() < Duration::from_secs(30), "the lookup did not finish");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         assert!(!addresses(place).now_or_never().unwrap().unwrap().is_empty());

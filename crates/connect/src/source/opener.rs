@@ -1,4 +1,4 @@
-//! Which source a flow asks for.
+//! Opens the source that a flow document specifies.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -28,7 +28,7 @@ use super::{
 };
 use crate::{access::FlowAccess, codec::in_session, descriptors, record::Position};
 
-/// The sources of this build.
+/// The opener for all source types in this build.
 #[derive(Clone)]
 pub struct Sources {
     exec: Arc<ExecList>,
@@ -42,7 +42,7 @@ pub struct Sources {
 type Opening = BoxFuture<'static, Result<Box<dyn Source>, Reason>>;
 
 impl Sources {
-    /// With the commands that the operator listed.
+    /// Creates an opener that may run the given `exec` commands.
     pub fn new(exec: ExecList) -> Sources {
         let upstreams = Arc::new(Upstreams::new(BTreeMap::new()));
         Sources {
@@ -55,25 +55,25 @@ impl Sources {
         }
     }
 
-    /// The same, for hosts (`host` or `host:port`) that are known to accept so many new connections.
+    /// Sets known limits on the rate of new connections, by `host` or `host:port`.
     #[must_use]
     pub fn limited(self, limits: BTreeMap<String, Limit>) -> Sources {
         Sources { upstreams: Arc::new(Upstreams::new(limits)), ..self }
     }
 
-    /// The same, for flows that may use only these variables and files.
+    /// Restricts the environment variables and files that flows may read.
     #[must_use]
     pub fn restricted(self, access: FlowAccess) -> Sources {
         Sources { access: Arc::new(access), ..self }
     }
 
-    /// The same, with the records of `ingest` flows coming from there.
+    /// Sets the registry through which `ingest` flows receive their records.
     #[must_use]
     pub fn fed_by(self, inlets: Inlets) -> Sources {
         Sources { inlets, ..self }
     }
 
-    /// The same, with another limit than [`OPEN_WITHIN`].
+    /// Overrides the default timeout for opening a source, [`OPEN_WITHIN`].
     #[must_use]
     pub fn within(self, within: Duration) -> Sources {
         Sources { within, ..self }
@@ -92,8 +92,9 @@ impl Opener for Sources {
             SourceSecrets::of(&spec).await?;
             spec.source.exec.iter().try_for_each(|exec| all.exec.command(&exec.name).map(drop))?;
             for path in spec.source.tls_files() {
-                let missing =
-                    |error| Reason::new(Code::SecretMissing, format!("the file {path} is not on this node: {error}"));
+                let missing = |error| {
+                    Reason::new(Code::SecretMissing, format!("cannot find the file {path} on this node: {error}"))
+                };
                 tokio::fs::metadata(path).await.map_err(missing)?;
             }
             Ok(())
@@ -135,7 +136,8 @@ impl Sources {
     ) -> Result<Box<dyn Source>, Reason> {
         let document = spec.document();
         let names = names(document, secrets, position);
-        // What is to be said has to be said, and answered, until then.
+        // The `hello` steps must finish shortly before the overall timeout, so that their more specific error is
+        // reported.
         let script = |names, ending| Script::of(document, names, ending, Instant::now() + self.within * 9 / 10);
         match document.source.given().next() {
             Some(SourceKind::Tcp(tcp)) => {
@@ -156,8 +158,8 @@ impl Sources {
             Some(SourceKind::Exec(command)) => {
                 self.in_time(exec::open(self.exec.clone(), &command.name, script(names, "\n"), secrets)).await
             }
-            // A checked spec has one; this is what another build's spec would get.
-            None => Err(Reason::new(Code::SourceFailed, "the flow names no source that this build knows")),
+            // A validated spec always has a source. This could only be a spec from another build.
+            None => Err(Reason::new(Code::SourceFailed, "the flow has no source that this build supports")),
         }
     }
 
@@ -168,18 +170,18 @@ impl Sources {
         let (access, spec) = (Arc::clone(&self.access), Arc::clone(spec));
         let checked = tokio::task::spawn_blocking(move || access.check_source(&spec)).await;
         checked.unwrap_or_else(|error| {
-            Err(Reason::new(Code::SecretMissing, format!("files could not be checked: {error}")))
+            Err(Reason::new(Code::SecretMissing, format!("cannot check access to the flow's files: {error}")))
         })
     }
 
     async fn in_time<T>(&self, opening: impl Future<Output = Result<T, Reason>>) -> Result<T, Reason> {
         let late =
-            |_| Reason::new(Code::SourceUnreachable, format!("the source was not open within {:?}", self.within));
+            |_| Reason::new(Code::SourceUnreachable, format!("opening the source timed out after {:?}", self.within));
         timeout(self.within, opening).await.map_err(late)?
     }
 }
 
-/// What the flow's texts may name.
+/// Collects the values for the placeholders in the flow's templates.
 fn names(document: &Document, secrets: &SourceSecrets, position: Option<Position>) -> Names {
     let mut position = position.map_or_else(String::new, |position| position.0.into());
     let mut session = None;

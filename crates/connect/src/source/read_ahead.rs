@@ -1,26 +1,26 @@
-//! Whole messages out of what comes, whatever the chunks.
+//! Reassembles complete messages from arbitrary chunks.
 
 use memchr::memchr3;
 
 use super::{Chunk, End};
 
-/// Hears a stream line by line, and a WebSocket message by message. Lines end with a line feed, a carriage return, a
-/// NUL; where two of these meet, the line between them is empty.
+/// Splits a stream into lines, and passes WebSocket messages through unchanged. A line ends with a line feed, a
+/// carriage return or a NUL. Two consecutive terminators produce an empty line.
 pub(super) struct ReadAhead {
-    /// The beginning of a line whose end has not come yet.
+    /// The start of a line whose terminator has not arrived yet.
     head: Vec<u8>,
-    /// True within a line that is too long to be anything but data.
+    /// True while inside a line that is too long to be a control message.
     passing: bool,
     max: usize,
 }
 
 impl ReadAhead {
-    /// Lines longer than `max` bytes are handed on in pieces.
+    /// Creates a splitter that passes on lines longer than `max` bytes in pieces.
     pub(super) fn new(max: u32) -> ReadAhead {
         ReadAhead { head: Vec::new(), passing: false, max: max as usize }
     }
 
-    /// Calls for each message that this chunk completes, a line with its end.
+    /// Calls `each` for every message that this chunk completes. Lines include their terminator.
     pub(super) fn hear(&mut self, chunk: Chunk<'_>, each: &mut dyn FnMut(&[u8], End)) {
         let Chunk { mut bytes, end } = chunk;
         if matches!(end, End::Record | End::Oversized(_)) && self.head.is_empty() && !bytes.is_empty() {
@@ -43,7 +43,7 @@ impl ReadAhead {
         }
     }
 
-    /// What is left of a line whose end has not come yet.
+    /// Takes the buffered incomplete line, if any.
     pub(super) fn rest(&mut self) -> Option<Vec<u8>> {
         Some(std::mem::take(&mut self.head)).filter(|head| !head.is_empty())
     }
@@ -66,7 +66,7 @@ mod tests {
         let mut read_ahead = ReadAhead::new(5);
         assert_eq!(heard(&mut read_ahead, b"one\ntw", End::Open), ["one\n"]);
         assert_eq!(heard(&mut read_ahead, b"o\n\nthree", End::Open), ["two\n", "\n"]);
-        assert_eq!(heard(&mut read_ahead, b"-and", End::Open), ["three-and"], "too long to be kept back");
+        assert_eq!(heard(&mut read_ahead, b"-and", End::Open), ["three-and"], "too long to be buffered");
         assert_eq!(heard(&mut read_ahead, b"-more\nx", End::Open), ["-more\n"]);
         assert_eq!(heard(&mut read_ahead, b"", End::Closed), ["x|"]);
         assert_eq!(heard(&mut read_ahead, b"a\rb\0c\r\n", End::Open), ["a\r", "b\0", "c\r", "\n"]);

@@ -1,4 +1,4 @@
-//! An answer of HTTP that brings no feed: how long its server is left alone, and what people are told.
+//! HTTP error responses from an upstream: how long to back off, and how to describe them in a reason.
 
 use std::time::{Duration, SystemTime};
 
@@ -6,18 +6,17 @@ use tenure_core::id::FlowId;
 
 use super::upstreams::Call;
 
-/// So much of what a server says about it is shown, ...
+/// Maximum number of bytes quoted from the body of an error response.
 pub(super) const WORDS_MAX: usize = 300;
-/// ... as far as it comes within this time.
+/// Timeout for reading the body of an error response.
 pub(super) const WORDS_WITHIN: Duration = Duration::from_millis(500);
 
-/// Nobody is left alone for longer, ...
+/// Upper limit for a `Retry-After` delay.
 const BAN_MAX: Duration = Duration::from_secs(24 * 3600);
-/// ... and a server that is out of order is asked again after this long at the latest: it may be back sooner than it
-/// thought.
+/// Upper limit for the `Retry-After` delay of a 503 response. The server may recover sooner than it estimated.
 const OUTAGE_MAX: Duration = Duration::from_secs(60);
 
-/// The head of such an answer.
+/// The status and relevant headers of an error response.
 pub(crate) struct Refusal<'a> {
     pub(crate) status: u16,
     pub(crate) phrase: &'a str,
@@ -26,19 +25,19 @@ pub(crate) struct Refusal<'a> {
 }
 
 impl Refusal<'_> {
-    /// Slows the calls of a server that has enough of us.
+    /// Slows down new connections to the server if this response asks the client to back off.
     pub(super) fn heed(&self, call: &Call, flow: &FlowId) {
         if let Some(wait) = self.wait() {
             if self.status == 429 { call.had_too_many_of(flow, wait) } else { call.was_refused(wait) }
         }
     }
 
-    /// For how long the server wants to be left alone, if it has enough of us.
+    /// Returns how long to wait before the next request, if this response asks the client to back off.
     pub(crate) fn wait(&self) -> Option<Duration> {
         let status = self.status;
         let after = self.retry_after.and_then(|after| {
             let seconds = after.parse().ok().map(Duration::from_secs);
-            // A date that has passed is no wait.
+            // A date in the past means no delay.
             seconds.or_else(|| {
                 Some(httpdate::parse_http_date(after).ok()?.duration_since(SystemTime::now()).unwrap_or_default())
             })
@@ -50,15 +49,15 @@ impl Refusal<'_> {
         }
     }
 
-    /// The status, and what the server says about it.
+    /// Formats the status and the start of the body for an error message.
     pub(super) fn words(&self, mut said: Vec<u8>) -> String {
         let status = format!("{} {}", self.status, self.phrase);
         said.truncate(WORDS_MAX);
         let said = String::from_utf8_lossy(&said).split_whitespace().collect::<Vec<_>>().join(" ");
-        // Its parameters may be those that the flow sent.
+        // Strip the query string, which may repeat secret parameters that the flow sent.
         let place = |place: &str| place.split(['?', '#']).next().unwrap_or_default().to_owned();
         let to = self.location.map(|to| format!(" to {}", place(to))).unwrap_or_default();
-        let wait = self.retry_after.map(|wait| format!(", to be asked again after {wait}")).unwrap_or_default();
+        let wait = self.retry_after.map(|wait| format!(", Retry-After: {wait}")).unwrap_or_default();
         let said = if said.is_empty() { String::new() } else { format!(" ({said})") };
         format!("{}{to}{wait}{said}", status.trim())
     }

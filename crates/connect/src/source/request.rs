@@ -1,4 +1,4 @@
-//! The URL and the headers with which a source asks for its feed.
+//! Builds the URL and headers of a source's request.
 
 use std::collections::BTreeMap;
 
@@ -17,8 +17,8 @@ use crate::percent;
 const FORBIDDEN: &AsciiSet =
     &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>').add(b'\\').add(b'^').add(b'`').add(b'{').add(b'|').add(b'}');
 
-/// The URL with its names filled in. A plain parameter may be a part of the URL itself, with all that belongs there, and so
-/// is whatever begins it. Anything else is nothing but text.
+/// Fills in the placeholders of a URL. A plain parameter, or any placeholder at the start of the URL, is inserted as
+/// URL syntax. All other values are percent-encoded.
 pub(super) fn uri(document: &Document, url: &str, value: impl Fn(&str) -> Option<String>) -> Result<Uri, InvalidUri> {
     let within = |name: &str| {
         let is_part =
@@ -28,12 +28,12 @@ pub(super) fn uri(document: &Document, url: &str, value: impl Fn(&str) -> Option
     let begun = leading(url).and_then(|(name, rest)| Some((value(name)?, rest)));
     let (beginning, rest) = begun.unwrap_or((String::new(), url));
     let (beginning, rest) = (beginning.split('#').next().unwrap_or_default(), fill(rest, within));
-    // Both may have a query.
+    // If both parts have a query string, join them with `&`.
     let more = rest.strip_prefix('?').filter(|_| beginning.contains('?'));
     encoded(&more.map_or_else(|| format!("{beginning}{rest}"), |more| format!("{beginning}&{more}"))).parse()
 }
 
-/// `host:port` of a URL.
+/// Returns the `host:port` of a URL, using the scheme's default port if it has none.
 pub(super) fn address(uri: &Uri) -> Option<String> {
     Some(format!("{}:{}", uri.host()?, uri.port_u16().unwrap_or(if is_secure(uri) { 443 } else { 80 })))
 }
@@ -42,7 +42,7 @@ pub(super) fn is_secure(uri: &Uri) -> bool {
     uri.scheme_str().is_some_and(|scheme| scheme.eq_ignore_ascii_case("wss") || scheme == "https")
 }
 
-/// The headers with their names and secrets filled in.
+/// Returns the headers with their placeholders and secrets filled in.
 pub(super) fn headers(
     written: &BTreeMap<String, Text>,
     names: &Names,
@@ -54,14 +54,17 @@ pub(super) fn headers(
             Text::Literal { .. } | Text::Secret(_) => secrets.text(value),
         };
         match value.contains(['\r', '\n', '\0']) {
-            true => Err(Reason::new(Code::SourceFailed, format!("the header {name} would hold a line break"))),
+            true => Err(Reason::new(
+                Code::SourceFailed,
+                format!("the value of the header {name} contains a line break or a NUL character"),
+            )),
             false => Ok((name.clone(), value)),
         }
     };
     written.iter().map(header).collect()
 }
 
-/// A URL for people, without its user and its query.
+/// Returns a URL for display, without its credentials and query string.
 pub(super) fn shown(url: &str) -> String {
     let url = url.split(['?', '#']).next().unwrap_or_default().trim();
     let Some((scheme, place)) = url.split_once("://") else { return url.to_owned() };
@@ -69,7 +72,7 @@ pub(super) fn shown(url: &str) -> String {
     format!("{scheme}://{}{path}", host.rsplit_once('@').map_or(host, |(_, host)| host))
 }
 
-/// Writes what no URL may hold as what it stands for.
+/// Percent-encodes the characters that are not allowed in a URL.
 fn encoded(url: &str) -> String {
     utf8_percent_encode(url.trim(), FORBIDDEN).to_string()
 }

@@ -1,4 +1,4 @@
-//! The secrets that a flow's texts name.
+//! Resolves the secrets that a source uses, and redacts them from the upstream's messages.
 
 use std::{
     sync::Arc,
@@ -19,22 +19,22 @@ use tenure_core::flow::{
 use super::{Chunk, Ending, Source};
 use crate::{percent, record::Rejected, secret};
 
-/// So many bytes of a secret are hidden even without the rest.
+/// A prefix of a secret is redacted if it has at least this many bytes.
 const TELLING: usize = 8;
 
-/// Their values, as they were when the source was opened.
+/// The values of a source's secrets at the time it was opened.
 #[derive(Clone, Default)]
 pub struct SourceSecrets(Arc<[Known]>);
 
 struct Known {
-    /// The parameter or the header that holds it.
+    /// The name of the parameter or header that holds the secret.
     name: String,
     place: Secret,
     value: String,
 }
 
 impl SourceSecrets {
-    /// Reads them, on the node that needs them. Files may take long, and not on the threads of feeds.
+    /// Resolves the secrets of a flow on this node. Files are read on a blocking thread, because that may be slow.
     pub(super) async fn of(spec: &Spec) -> Result<SourceSecrets, Reason> {
         let places: Vec<(String, Secret)> = spec
             .params
@@ -54,11 +54,11 @@ impl SourceSecrets {
         if !has_files {
             return read();
         }
-        let gone = |error| Err(Reason::new(Code::SecretMissing, format!("secrets could not be read: {error}")));
+        let gone = |error| Err(Reason::new(Code::SecretMissing, format!("cannot read the flow's secrets: {error}")));
         tokio::task::spawn_blocking(read).await.unwrap_or_else(gone)
     }
 
-    /// The text with its secret filled in.
+    /// Returns the value of `text`, resolving it if it is a secret.
     pub(super) fn text(&self, text: &Text) -> String {
         match text {
             Text::Plain(text) | Text::Literal { text } => text.clone(),
@@ -69,13 +69,13 @@ impl SourceSecrets {
         }
     }
 
-    /// Upstreams repeat what they were sent, and everybody may read a reason.
+    /// Redacts secrets from a reason. Upstreams may echo what they were sent, and any API user can read reasons.
     pub(super) fn taken_out_of(&self, reason: Reason) -> Reason {
         Reason::new(reason.code, self.hidden(reason.detail))
     }
 
-    /// The same for a rejected record, which may be the upstream's error message. It may also be the only copy of a
-    /// customer's data, so the host and the path of a secret URL stay.
+    /// Redacts secrets from a rejected record, which may be an error message from the upstream. The record may also be
+    /// the only copy of a customer's data, so the host and path of a secret URL are not redacted.
     pub(crate) fn take_out_of(&self, rejected: &mut Rejected) {
         let mut raw = Vec::with_capacity(rejected.raw.len());
         for chunk in rejected.raw.utf8_chunks() {
@@ -87,17 +87,17 @@ impl SourceSecrets {
         rejected.error = self.hidden(std::mem::take(&mut rejected.error).into()).into();
     }
 
-    /// The text with the names of secrets in their places.
+    /// Replaces each secret in `text` with its name in braces.
     pub(crate) fn hidden(&self, text: String) -> String {
         self.without(text, |value| [value, ""])
     }
 
-    /// Replaces each secret, and the parts of the pieces of it that `pieces` selects.
+    /// Replaces each secret, and also the components of those parts of it that `pieces` selects.
     fn without(&self, mut text: String, pieces: fn(&str) -> [&str; 2]) -> String {
-        // Shorter ones are no secrets, and stand in other words.
+        // Skip very short values. They are not real secrets, and would match inside ordinary words.
         for Known { name, value, .. } in self.0.iter().filter(|known| known.value.len() >= 4) {
             let in_json = serde_json::Value::from(value.as_str()).to_string();
-            // Of a URL or a `Bearer KEY` an upstream repeats a part.
+            // An upstream may echo only one component of a URL or of `Bearer KEY`.
             let parts = pieces(value).into_iter().flat_map(|piece| piece.split([' ', '/', '?', '&', '=', ':', '@']));
             let parts = parts.filter(|part| part.len() >= TELLING);
             for value in [&percent::component(value), &in_json[1..in_json.len() - 1], value] {
@@ -111,19 +111,20 @@ impl SourceSecrets {
         text
     }
 
-    /// The source, whose last words are then without them, too.
+    /// Wraps a source so that secrets are also redacted from its errors.
     pub(super) fn guard(self, source: Box<dyn Source>) -> Box<dyn Source> {
         if self.0.is_empty() { source } else { Box::new(Guarded { source, secrets: self }) }
     }
 }
 
-/// The login and the query of a URL; all of any other secret.
+/// Returns the credentials and the query string of a URL, or the entire value of any other secret.
 fn credentials(secret: &str) -> [&str; 2] {
     let Some((_, rest)) = secret.split_once("://") else { return [secret, ""] };
     [rest.split_once('@').map_or("", |(login, _)| login), rest.split_once('?').map_or("", |(_, query)| query)]
 }
 
-/// Replaces the secret, and any beginning of it that tells something: long answers are cut before they get here.
+/// Replaces the secret and any significant prefix of it. Prefixes matter because long responses are truncated before
+/// they are redacted.
 fn without_beginnings(mut text: &str, secret: &str, by: &str) -> String {
     let mut clean = String::new();
     while let Some(at) = text.find(&secret[..secret.ceil_char_boundary(TELLING)]) {
@@ -134,7 +135,7 @@ fn without_beginnings(mut text: &str, secret: &str, by: &str) -> String {
     clean + text
 }
 
-/// Replaces each run of Base64 that holds the secret or its beginning, as basic authorization does.
+/// Replaces each run of Base64 that encodes the secret or its prefix, as in a basic authorization header.
 fn without_base64(text: &str, secret: &str, by: &str) -> String {
     const LENIENT: GeneralPurpose = GeneralPurpose::new(
         &alphabet::STANDARD,
@@ -142,11 +143,11 @@ fn without_base64(text: &str, secret: &str, by: &str) -> String {
             .with_decode_allow_trailing_bits(true)
             .with_decode_padding_mode(DecodePaddingMode::RequireNone),
     );
-    // Of a URL or a `Bearer KEY` the beginning tells nothing.
+    // Search for the last long component, because the start of a URL or of `Bearer KEY` is not secret.
     let key = secret.rsplit([' ', '/', '=']).find(|part| part.len() >= TELLING).unwrap_or(secret).as_bytes();
     let key = &key[..key.len().min(TELLING)];
     let holds_secret = |run: &str| {
-        // Other letters may adjoin it on both sides.
+        // Try all four alignments, because other letters may be adjacent to the encoded text.
         (0..4).filter_map(|skipped| run.get(skipped..)).any(|run| {
             let decoded = LENIENT.decode(&run[..run.len() - usize::from(run.len() % 4 == 1)]);
             decoded.is_ok_and(|decoded| memchr::memmem::find(&decoded, key).is_some())

@@ -1,4 +1,4 @@
-//! Starting commands that cannot outlive this process.
+//! Spawns commands that cannot outlive this process.
 
 use std::{
     io,
@@ -22,17 +22,17 @@ struct SpawnRequest {
     reply: oneshot::Sender<Result<Child, Reason>>,
 }
 
-/// Starts a command in a process group of its own. It is killed when the child is dropped, and by
-/// the kernel when this process ends in whatever way.
+/// Spawns a command in its own process group. The command is killed when the `Child` is dropped, and by the kernel if
+/// this process exits for any reason.
 ///
-/// The kernel ties that to the *thread* that started it, and a runtime's threads come and go; so
-/// one thread that never ends starts them all. `name` is the command's for people.
+/// The kernel ties the parent-death signal to the *thread* that spawned the command, and a runtime's threads come and
+/// go. All commands are therefore spawned by one thread that never exits. `name` is used in error messages.
 pub(super) async fn spawn(name: &str, mut command: Command) -> Result<Child, Reason> {
     command.kill_on_drop(true).process_group(0);
     prepare(&mut command);
     let (reply, answer) = oneshot::channel();
     let order = SpawnRequest { name: name.to_owned(), command, runtime: Handle::current(), reply };
-    let gone = || not_started(name, &io::Error::other("the thread that starts commands is gone"));
+    let gone = || not_started(name, &io::Error::other("the thread that spawns commands has exited"));
     let orders = orders().map_err(|error| not_started(name, &error))?;
     orders.send(order).map_err(|_| gone())?;
     answer.await.map_err(|_| gone())?
@@ -49,7 +49,7 @@ fn orders() -> io::Result<&'static mpsc::Sender<SpawnRequest>> {
     }
     let (orders, taken) = mpsc::channel();
     thread::Builder::new().name("exec-spawner".to_owned()).spawn(move || serve(&taken))?;
-    // Where two come first at once, the thread of the second finds its channel closed and ends.
+    // If two callers race to initialise this, the loser's thread finds its channel closed and exits.
     Ok(ORDERS.get_or_init(|| orders))
 }
 
@@ -57,7 +57,7 @@ fn serve(orders: &mpsc::Receiver<SpawnRequest>) {
     for SpawnRequest { name, mut command, runtime, reply } in orders {
         let _entered = runtime.enter();
         let started = descriptors::room().and_then(|()| command.spawn().map_err(|error| not_started(&name, &error)));
-        // Nobody waits any more: the child is dropped, and so killed.
+        // If the caller has gone, the child is dropped here, which kills it.
         let _unwanted = reply.send(started);
     }
 }
@@ -73,7 +73,7 @@ fn prepare(command: &mut Command) {
             setrlimit(Resource::Nofile, limit)?;
         }
         set_parent_process_death_signal(Some(Signal::KILL))?;
-        // The parent may have ended before the tie was made.
+        // The parent may have exited before the death signal was set.
         if getppid() == Some(parent) { Ok(()) } else { Err(io::ErrorKind::NotFound.into()) }
     };
     // SAFETY: between fork and exec only async-signal-safe work is allowed. The closure makes three

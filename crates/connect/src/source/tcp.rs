@@ -1,4 +1,4 @@
-//! A TCP or TLS connection.
+//! The `tcp` source, with or without TLS.
 
 use std::{
     io,
@@ -18,7 +18,7 @@ use super::{
     upstreams::Call,
 };
 
-/// Connects, encrypts if asked to, and says what there is to say.
+/// Connects, performs the TLS handshake if configured, and runs the `hello` steps.
 pub(super) async fn open(tcp: &Tcp, script: Script, trust: Trust, call: Call) -> Result<Box<dyn Source>, Reason> {
     let stream = dial(&tcp.address).await?;
     if !tcp.tls {
@@ -32,9 +32,10 @@ pub(super) async fn open(tcp: &Tcp, script: Script, trust: Trust, call: Call) ->
 struct Connection<S> {
     stream: S,
     call: Call,
-    /// What its end means. TLS says that it is meant; without that word reading fails.
+    /// The meaning of the end of the stream. With TLS it is always a clean end, because reading fails if the peer sent
+    /// no `close_notify`.
     close: End,
-    /// What was said and has not left yet.
+    /// Bytes queued for sending.
     out: Vec<u8>,
 }
 
@@ -78,7 +79,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Line for Connection<S> {
     }
 }
 
-/// Sends what is in the buffer, which is given up once it is empty: most feeds hear one greeting.
+/// Sends the buffer's contents and then frees it, because most flows send only a single `hello`.
 pub(super) fn poll_send<S: AsyncWrite + Unpin>(
     stream: &mut S,
     cx: &mut Context<'_>,
@@ -97,9 +98,9 @@ pub(super) fn poll_send<S: AsyncWrite + Unpin>(
 fn broke(address: &str, error: &io::Error) -> Reason {
     let hint = match error.get_ref().and_then(|error| error.downcast_ref()) {
         Some(rustls::Error::AlertReceived(rustls::AlertDescription::CertificateRequired)) => {
-            "; it asks for this client's certificate: give tls_cert"
+            "; the server requires a client certificate: set tls_cert"
         }
         _ => "",
     };
-    Reason::new(Code::SourceClosed, format!("the connection to {address} broke: {error}{hint}"))
+    Reason::new(Code::SourceClosed, format!("the connection to {address} failed: {error}{hint}"))
 }

@@ -1,4 +1,4 @@
-//! Whom a source trusts, and as whom it comes.
+//! TLS configuration for sources: trusted certificate authorities and the client certificate.
 
 use std::{
     collections::HashMap,
@@ -19,32 +19,32 @@ use crate::{
     pem,
 };
 
-/// The files that a source names.
+/// The TLS files that a source is configured with.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub(crate) struct Files {
-    /// Further authorities, or the server's own certificate.
+    /// Additional certificate authorities, or the server's own certificate.
     pub(crate) ca: Option<String>,
-    /// This client's certificate.
+    /// The client certificate.
     pub(crate) certificate: Option<String>,
-    /// The key to it, if it is in another file.
+    /// The client certificate's private key, if it is in a separate file.
     pub(crate) key: Option<String>,
 }
 
-/// TLS settings by their files. Shared by all connections that use the same: a set of roots is far larger than a
-/// connection.
+/// A cache of TLS configurations, keyed by their files. Connections share a configuration because a root store uses far
+/// more memory than a connection.
 #[derive(Clone, Default)]
 pub(crate) struct Trust(Arc<Mutex<All>>);
 
 type All = HashMap<Files, Arc<Mutex<Option<Known>>>>;
 
 struct Known {
-    /// When the files were last changed, so that renewed ones are read again.
+    /// The modification times of the files, used to reload them after a renewal.
     changed: Vec<Option<SystemTime>>,
     config: Arc<ClientConfig>,
 }
 
 impl Trust {
-    /// Encrypts a connection to `address`, which is `host:port`, and checks who answers there.
+    /// Performs the TLS handshake on a connection to `address` (`host:port`), and verifies the server's certificate.
     pub(crate) async fn encrypt<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         files: Files,
@@ -52,14 +52,15 @@ impl Trust {
         stream: S,
         when_closed: impl FnOnce(),
     ) -> Result<Box<TlsStream<S>>, Reason> {
-        let failed = |error: &dyn fmt::Display| refused(format!("TLS with {address}: {error}"));
+        let failed = |error: &dyn fmt::Display| refused(format!("TLS handshake with {address} failed: {error}"));
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         let host = host.trim_start_matches('[').trim_end_matches(']');
         let name = ServerName::try_from(host.to_owned()).map_err(|error| failed(&error))?;
         let config = self.config(files.clone()).await?;
         let shaken = TlsConnector::from(config).connect(name, stream).await;
         shaken.map(Box::new).map_err(|error| {
-            // The system's authorities may have changed since they were read.
+            // Evict the cached configuration, because the system's root certificates may have changed since they were
+            // loaded.
             self.known().remove(&files);
             if matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset) {
                 when_closed();
@@ -72,23 +73,24 @@ impl Trust {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The first use reads files.
+    /// Returns the configuration for `files`. Runs on a blocking thread, because it accesses the file system.
     async fn config(&self, files: Files) -> Result<Arc<ClientConfig>, Reason> {
         let trust = self.clone();
         let read = tokio::task::spawn_blocking(move || trust.read(files));
-        read.await.unwrap_or_else(|gone| Err(refused(format!("reading certificates: {gone}"))))
+        read.await.unwrap_or_else(|gone| Err(refused(format!("cannot read the TLS certificates: {gone}"))))
     }
 
     fn read(&self, files: Files) -> Result<Arc<ClientConfig>, Reason> {
         let modified = |file: &String| Path::new(file).metadata().ok()?.modified().ok();
         let changed: Vec<_> = [&files.ca, &files.certificate, &files.key].into_iter().flatten().map(modified).collect();
-        // Files may take long; who needs others does not wait for them.
+        // Lock each entry separately, so that a slow file does not block flows that use other files.
         let known = Arc::clone(self.known().entry(files.clone()).or_default());
         let mut known = known.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(same) = known.as_ref().filter(|known| known.changed == changed) {
             return Ok(same.config.clone());
         }
-        let config = Arc::new(client(&files).map_err(|error| refused(format!("on this node: {error}")))?);
+        let config =
+            Arc::new(client(&files).map_err(|error| refused(format!("cannot set up TLS on this node: {error}")))?);
         *known = Some(Known { changed, config: config.clone() });
         Ok(config)
     }
@@ -101,11 +103,11 @@ fn refused(detail: String) -> Reason {
 fn client(files: &Files) -> Result<ClientConfig, String> {
     let provider = Arc::new(ring::default_provider());
     let mut system = RootCertStore::empty();
-    // One bad certificate of the system's is no reason to refuse the others.
+    // Skip invalid system certificates rather than failing.
     system.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     let known = files.ca.as_ref().map_or(Ok(Vec::new()), |file| pem::certificates("tls_ca", file))?;
     if system.is_empty() && known.is_empty() {
-        return Err("no certificate authority is trusted; install ca-certificates, or give tls_ca".to_owned());
+        return Err("no certificate authority is trusted; install ca-certificates, or set tls_ca".to_owned());
     }
     let judge = Judge::new(Check::IssuerAndName, known, system, &provider, "tls_ca");
     let config = ClientConfig::builder_with_provider(Arc::clone(&provider))

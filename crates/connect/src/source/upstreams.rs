@@ -1,4 +1,4 @@
-//! The hosts that feeds come from. Each is called at a pace that it accepts.
+//! Paces new connections to each upstream host at a rate that the host accepts.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -17,20 +17,20 @@ use tenure_core::{
 };
 use tokio::time::{Instant, sleep};
 
-/// All of them, by `host:port`.
+/// The pacing state of all upstream hosts, by `host:port`.
 pub(super) struct Upstreams {
     start: Instant,
-    /// What the operator knows of hosts, by `host` or `host:port`.
+    /// Connection rate limits configured by the operator, by `host` or `host:port`.
     limits: BTreeMap<String, Limit>,
     known: Mutex<HashMap<String, Arc<Upstream>>>,
 }
 
-/// One of them.
+/// The pacing state of one upstream host.
 struct Upstream {
     address: Box<str>,
     start: Instant,
     pace: Mutex<Pace>,
-    /// The flow that holds it is next.
+    /// The queue of waiting flows. The flow that holds this lock connects next.
     line: tokio::sync::Mutex<()>,
     waiting: AtomicUsize,
 }
@@ -48,26 +48,30 @@ impl Upstreams {
         Call { upstream, opened: begun, has_heard: false }
     }
 
-    /// What a connection to `host:port` waits for, if one does.
+    /// Returns the reason why a new connection to `host:port` is being delayed, if it is.
     pub(super) fn hurdle(&self, address: &str, flow: &FlowId) -> Option<Reason> {
         let upstream = self.known().get(&address.to_ascii_lowercase()).cloned()?;
         if let Some(wait) = upstream.pace().asked_of(upstream.now(), flow) {
-            let detail =
-                format!("{address} refused this flow, and asked it not to call for another {} s", wait.as_secs());
+            let detail = format!("{address} refused this flow and asked it to wait; retrying in {} s", wait.as_secs());
             return Some(Reason::new(Code::Paced, detail));
         }
         let waiting = upstream.waiting.load(Ordering::Relaxed);
         let hurdle = upstream.pace().hurdle(upstream.now()).filter(|_| waiting > 0)?;
         let why = match hurdle {
-            Throttle::Set(limit) => format!("this node opens {limit} new connections to {address}, as it was told"),
+            Throttle::Set(limit) => {
+                format!("new connections from this node to {address} are limited to {limit} by its configuration")
+            }
             Throttle::Learned(limit) => {
                 format!(
-                    "{address} refused connections, so this node opens {limit} new ones, and more when it refuses none"
+                    "{address} refused connections, so this node limits new ones to {limit}; the limit rises \
+                     while none are refused"
                 )
             }
-            Throttle::Asked(span) => format!("{address} asked not to be called for another {} s", span.as_secs()),
+            Throttle::Asked(span) => {
+                format!("{address} asked clients to wait another {} s before connecting", span.as_secs())
+            }
         };
-        Some(Reason::new(Code::Paced, format!("{why}; flows that wait for it here: {waiting}")))
+        Some(Reason::new(Code::Paced, format!("{why}; flows waiting on this node: {waiting}")))
     }
 
     fn known(&self) -> MutexGuard<'_, HashMap<String, Arc<Upstream>>> {
@@ -80,7 +84,7 @@ impl Upstreams {
             return Arc::clone(upstream);
         }
         if known.len() == known.capacity() {
-            // Addresses come and go with their containers.
+            // Drop unused entries before the map grows, because addresses come and go with their containers.
             known.retain(|_, upstream| {
                 Arc::strong_count(upstream) > 1 || !upstream.pace().is_forgettable(upstream.now())
             });
@@ -126,7 +130,7 @@ impl Upstream {
     }
 }
 
-/// Counts who waits, also if it gives up.
+/// A guard that counts one waiting flow. The count is decremented even if the wait is cancelled.
 struct Waits<'w>(&'w AtomicUsize);
 
 impl Waits<'_> {
@@ -142,47 +146,48 @@ impl Drop for Waits<'_> {
     }
 }
 
-/// One connection to an upstream, from before it is opened.
+/// Tracks one connection attempt and reports its outcome to the upstream's pacing. Created before the connection is
+/// opened.
 pub(super) struct Call {
     upstream: Arc<Upstream>,
     opened: Moment,
-    /// True once something has come.
+    /// True once any data has been received.
     has_heard: bool,
 }
 
 impl Call {
-    /// `host:port`.
+    /// Returns the upstream's `host:port`.
     pub(super) fn address(&self) -> &str {
         &self.upstream.address
     }
 
-    /// Something came.
+    /// Records that data was received.
     pub(super) fn hears(&mut self) {
         self.has_heard = true;
     }
 
-    /// The upstream said that there are too many, and for how long it wants to be left alone.
+    /// Records that the upstream refused the connection as overloaded, and asked clients to wait for `wait`.
     pub(super) fn was_refused(&self, wait: Duration) {
         self.upstream.pace().refused(self.upstream.now(), wait);
     }
 
-    /// The same, and it may have meant this flow alone.
+    /// Like `was_refused`, for a rate limit (429) that may apply to this flow only.
     pub(super) fn had_too_many_of(&self, flow: &FlowId, wait: Duration) {
         self.upstream.pace().refused_one(self.upstream.now(), flow, wait);
     }
 
-    /// The upstream closed the connection because of something that the client did. Right after it was opened that is
-    /// mostly one connection too many, and may have come with a message.
+    /// Records that the upstream closed the connection because of something that the client did. Just after opening,
+    /// this usually means that there were too many connections, even if the upstream sent a message first.
     pub(super) fn was_rejected(&self) {
         self.upstream.pace().closed(Some(self.opened), self.upstream.now());
     }
 
-    /// The upstream closed the connection and did not say why.
+    /// Records that the upstream closed the connection without giving a reason.
     pub(super) fn was_closed(&self) {
         self.upstream.pace().closed((!self.has_heard).then_some(self.opened), self.upstream.now());
     }
 
-    /// The upstream closed the connection for reasons of its own.
+    /// Records that the upstream closed the connection for its own reasons, such as a shutdown.
     pub(super) fn was_lost(&self) {
         self.upstream.pace().lost(self.upstream.now());
     }
@@ -204,7 +209,7 @@ mod tests {
         upstreams.call("h:1", &flow("good")).await;
         assert_eq!(start.elapsed().as_secs(), 60);
         let told = upstreams.hurdle("h:1", &flow("bad")).unwrap().detail;
-        assert_eq!(told, "h:1 refused this flow, and asked it not to call for another 3540 s");
+        assert_eq!(told, "h:1 refused this flow and asked it to wait; retrying in 3540 s");
         upstreams.call("h:1", &flow("bad")).await;
         assert_eq!(start.elapsed().as_secs(), 3600);
     }
@@ -225,9 +230,10 @@ mod tests {
         assert!(gave_up.is_err());
         assert_eq!(
             told,
-            "this node opens 1/1m new connections to feed.example:443, as it was told; flows that wait for it here: 1"
+            "new connections from this node to feed.example:443 are limited to 1/1m by its configuration; \
+             flows waiting on this node: 1"
         );
-        assert!(upstreams.hurdle("feed.example:443", &flow("f")).is_none(), "nobody waits any more");
+        assert!(upstreams.hurdle("feed.example:443", &flow("f")).is_none(), "no flow is waiting any more");
         let other_port = upstreams.call("feed.example:80", &f);
         tokio::time::timeout(Duration::from_secs(1), other_port).await.ok().unwrap();
         let start = Instant::now();

@@ -1,4 +1,4 @@
-//! A WebSocket. The end of a message ends a record.
+//! The `websocket` source. The end of a message also ends a record.
 
 use std::{
     collections::VecDeque,
@@ -41,17 +41,18 @@ use super::{
 };
 use crate::http::{AGENT, basic};
 
-/// A server that restarts, or that is overloaded, says so and wants to be called again after a while.
+/// Delay before reconnecting to a server that reported a restart or overload (close code 1012 or 1013).
 const PAUSE: Duration = Duration::from_secs(5);
-/// What a connection holds for reading. Feeds are many and mostly idle.
+/// Size of each connection's read buffer, in bytes. It is small because a node has many feeds and most are idle.
 const READ_BUFFER: usize = 4 * 1024;
 
-/// Where a WebSocket is, and how it is asked for; everything filled in.
+/// The address and request parameters of a WebSocket, with all placeholders filled in.
 pub(super) struct Invitation {
     uri: Uri,
-    /// `host:port`.
+    /// The server's address as `host:port`.
     pub(super) address: String,
-    /// Its URL for people: before anything was filled in, and without its parameters. A reason is shown to everybody.
+    /// The URL as shown in messages: with placeholders unfilled and without its query, because any API user can read
+    /// reasons.
     place: Arc<str>,
     headers: Vec<(String, String)>,
     subprotocols: Vec<String>,
@@ -68,13 +69,14 @@ impl Invitation {
         names: &Names,
         secrets: &SourceSecrets,
     ) -> Result<Invitation, Reason> {
-        let failed =
-            |detail: &dyn std::fmt::Display| Reason::new(Code::SourceFailed, format!("the WebSocket's url: {detail}"));
+        let failed = |detail: &dyn std::fmt::Display| {
+            Reason::new(Code::SourceFailed, format!("invalid WebSocket URL: {detail}"))
+        };
         let uri = uri(document, &ws.url, |name| names.value(name)).map_err(|error| failed(&error))?;
         if !matches!(uri.scheme_str(), Some("ws" | "wss")) {
             return Err(failed(&"it must start with ws:// or wss://"));
         }
-        let address = address(&uri).ok_or_else(|| failed(&"it names no host"))?;
+        let address = address(&uri).ok_or_else(|| failed(&"it has no host"))?;
         let mut headers = headers(&ws.headers, names, secrets)?;
         for (name, value) in [("User-Agent", Some(AGENT.to_owned())), ("Authorization", basic(&uri))] {
             if !headers.iter().any(|(given, _)| given.eq_ignore_ascii_case(name)) {
@@ -84,7 +86,7 @@ impl Invitation {
         let subprotocols = ws.subprotocol.iter().flat_map(Subprotocols::names);
         let subprotocols: Vec<String> = subprotocols.map(|name| fill(name, |name| names.value(name))).collect();
         if subprotocols.iter().any(|name| !name.bytes().all(|b| b.is_ascii_graphic() && b != b',')) {
-            let detail = "a parameter in `subprotocol` holds a space, a comma or a character that is not ASCII";
+            let detail = "a parameter in `subprotocol` contains a space, a comma or a non-ASCII character";
             return Err(Reason::new(Code::SourceFailed, detail));
         }
         Ok(Invitation {
@@ -95,14 +97,14 @@ impl Invitation {
             subprotocols,
             flow: document.id.clone(),
             files: Files { ca: ws.tls_ca.clone(), certificate: ws.tls_cert.clone(), key: ws.tls_key.clone() },
-            // A message may hold many lines.
+            // A message may contain many lines, so it may be larger than one record.
             max_message: document.codec.max_record().max(MESSAGE_MAX_DEFAULT),
             is_finite: document.source.finite,
         })
     }
 }
 
-/// Connects, shakes hands, and says what there is to say.
+/// Connects, performs the WebSocket handshake, and runs the `hello` steps.
 pub(super) async fn open(
     invitation: Invitation,
     script: Script,
@@ -136,8 +138,9 @@ where
         .write_buffer_size(0)
         .max_message_size(Some(longest))
         .max_frame_size(Some(longest));
-    let stream = FrameLimit::new(stream, &came, longest)
-        .map_err(|error| Reason::new(Code::SourceFailed, format!("the WebSocket of {place} broke: {error}")))?;
+    let stream = FrameLimit::new(stream, &came, longest).map_err(|error| {
+        Reason::new(Code::SourceFailed, format!("the WebSocket connection to {place} failed: {error}"))
+    })?;
     let socket = WebSocketStream::from_raw_socket(stream, Role::Client, Some(config)).await;
     begin(
         Socket { socket, place: Arc::clone(place), call, is_finite: invitation.is_finite, out: VecDeque::new() },
@@ -151,7 +154,7 @@ struct Socket<S> {
     place: Arc<str>,
     call: Call,
     is_finite: bool,
-    /// What was said and has not left yet.
+    /// Messages queued for sending.
     out: VecDeque<Message>,
 }
 
@@ -165,7 +168,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Source for Socket<S> {
         let message = ready!(Pin::new(&mut self.socket).poll_next(cx));
         Poll::Ready(match message {
             Some(Ok(Message::Close(frame))) => {
-                // The answer to it waits in the protocol's machine.
+                // Flush the close reply that the WebSocket library has queued.
                 let _gone = Pin::new(&mut self.socket).poll_flush(cx);
                 Err(self.closed(frame))
             }
@@ -175,7 +178,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Source for Socket<S> {
                     let end = self.socket.get_mut().delivered().map_or(End::Record, End::Oversized);
                     take(Chunk { bytes: &message.into_data(), end });
                 }
-                // A ping was answered by the protocol's own machine; the answer leaves with the next poll.
+                // The WebSocket library replies to pings itself. The pong is sent on the next poll.
                 Ok(())
             }
             Some(Err(error)) => Err(self.broke(&error)),
@@ -184,7 +187,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Source for Socket<S> {
     }
 
     fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        // Without it the server takes this for a broken connection. Nobody waits for its answer.
+        // Send a close frame, or the server sees a broken connection. Do not wait for its reply.
         let _said = Pin::new(&mut self.socket).poll_close(cx);
         Poll::Ready(())
     }
@@ -219,10 +222,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Line for Socket<S> {
 impl<S> Socket<S> {
     fn closed(&self, frame: Option<CloseFrame>) -> Reason {
         match frame.as_ref().map(|frame| frame.code) {
-            Some(CloseCode::Normal) if self.is_finite => return Reason::new(Code::SourceEnded, "the feed is over"),
+            Some(CloseCode::Normal) if self.is_finite => return Reason::new(Code::SourceEnded, "the feed has ended"),
             Some(CloseCode::Restart | CloseCode::Again) => self.call.was_refused(PAUSE),
             Some(CloseCode::Policy) => self.call.was_rejected(),
-            // It closes all, however young they are.
+            // A server that is going away closes all connections, even new ones, so this is not a refusal.
             Some(CloseCode::Away) => self.call.was_lost(),
             Some(_) | None => self.call.was_closed(),
         }
@@ -232,7 +235,7 @@ impl<S> Socket<S> {
 
     fn broke(&self, error: &Error) -> Reason {
         let code = match error {
-            // That is how a killed server or a load balancer ends a connection.
+            // These errors occur when a server is killed or a load balancer drops the connection.
             Error::Protocol(ProtocolError::ResetWithoutClosingHandshake)
             | Error::Io(_)
             | Error::ConnectionClosed
@@ -242,6 +245,6 @@ impl<S> Socket<S> {
             }
             _ => Code::SourceFailed,
         };
-        Reason::new(code, format!("the WebSocket of {} broke: {error}", self.place))
+        Reason::new(code, format!("the WebSocket connection to {} failed: {error}", self.place))
     }
 }

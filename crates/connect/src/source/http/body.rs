@@ -1,4 +1,4 @@
-//! The body of an answer, as a feed.
+//! Reads the body of an HTTP response as a feed.
 
 use std::task::{Context, Poll, ready};
 
@@ -14,25 +14,26 @@ use crate::{
 pub(super) struct ResponseBody {
     pub(super) body: HttpBody,
     pub(super) framing: Framing,
-    /// What the proper end of the body means for a last line without a line break.
+    /// How to treat a last line without a line break when the body ends normally.
     pub(super) end: End,
-    /// Its URL for people.
+    /// The URL as shown in messages, without credentials or query.
     pub(super) place: String,
     pub(super) call: Call,
     pub(super) has_ended: bool,
     pub(super) is_unchanged: bool,
     pub(super) etag: Option<Box<str>>,
-    /// An encoding whose line ends are those of ASCII. The codec decodes each record.
+    /// The body's encoding, if it is ASCII-compatible. The codec then decodes each record.
     pub(super) charset: Option<&'static Encoding>,
-    /// For any other encoding, such as UTF-16.
+    /// A converter to UTF-8 for an encoding that is not ASCII-compatible, such as UTF-16.
     pub(super) transcoder: Option<Box<encoding_rs::Decoder>>,
 }
 
-/// Where the body's records end.
+/// How the body is split into records.
 pub(super) enum Framing {
     Lines,
     Events(Events),
-    /// It may be one JSON value of many lines. What is longer than a record has to be lines.
+    /// The body is buffered, because it may be one JSON value that spans several lines. A body above the size limit
+    /// must consist of JSON lines.
     Message {
         gathered: Vec<u8>,
         most: usize,
@@ -61,7 +62,7 @@ impl Source for ResponseBody {
                     Framing::Message { gathered, .. } => Chunk { bytes: gathered, end: End::Record },
                     Framing::Lines | Framing::Events(_) => Chunk { bytes: &[], end: self.end },
                 });
-                format!("{} ended its answer; `every` is for answers that are meant to end", self.place)
+                format!("{} ended its response; set `every` if this URL is meant to be polled", self.place)
             }
             Err(why) => {
                 self.call.was_closed();
@@ -96,7 +97,9 @@ impl Framing {
                 if gathered.len() > *most {
                     let first = memchr::memchr(b'\n', &gathered[..*most]).map(|end| &gathered[..end]);
                     if first.is_none_or(|line| serde_json::from_slice::<IgnoredAny>(line).is_err()) {
-                        return Err(format!("answers with more than {most} bytes at once; raise the codec's max_line"));
+                        return Err(format!(
+                            "responded with a message of more than {most} bytes; raise the codec's max_line"
+                        ));
                     }
                     take(Chunk { bytes: gathered, end: End::Open });
                     *self = Framing::Lines;
