@@ -1,4 +1,4 @@
-//! A catalog, as a person writes it.
+//! The catalog document, as the user writes it.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -11,36 +11,44 @@ use crate::{
     id::CatalogName,
 };
 
-/// The shortest pause between two reads.
+/// Minimum interval between two reads.
 pub(super) const EVERY_MIN: Span = Span(Duration::from_secs(1));
 
-/// A list of feeds, and the template that makes a flow of each row.
+/// A catalog: a list of feeds that Tenure reads from an external system, and a template that turns each row of the list
+/// into a flow.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(title = "catalog")]
 pub struct CatalogDocument {
-    /// The catalog's name: `[a-z0-9][a-z0-9._-]{0,62}`.
+    /// The catalog's name: 1 to 63 lower-case letters, digits, `.`, `_` or `-`, starting with a letter or a digit.
     #[schemars(with = "String")]
     pub catalog: CatalogName,
-    /// Where the rows are.
+    /// The system that the rows are read from. A read fails if it takes more than 60 seconds or returns more than 64
+    /// MiB or 100,000 rows; existing flows then keep running unchanged.
     pub from: RowSource,
-    /// The pause between two reads; at least `1s`.
+    /// Interval between the end of one read and the start of the next. Default: `30s`. Minimum: `1s`.
     #[serde(default = "half_a_minute")]
     pub every: Span,
-    /// Only rows with these values in these columns.
+    /// Selects rows by column value, for example `{ enabled: true }`. Each column maps to one value or a list of
+    /// accepted values, and a row must match all columns. `true` also matches `t`, `yes`, `y` and `1`. Default: all
+    /// rows.
     #[serde(rename = "where", default, skip_serializing_if = "BTreeMap::is_empty")]
     pub only: BTreeMap<String, Values>,
-    /// Columns that are sealed before they are stored, and shown nowhere.
+    /// Columns that hold secrets. Their values are sealed (encrypted) before they are stored, and are shown as `***`.
+    /// Default: none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub secrets: Vec<String>,
-    /// When flows are removed whose rows are gone.
+    /// Controls when a flow is removed after its row has disappeared. Default: `{ after: 10m, most: 5% }`.
     #[serde(default)]
     pub removals: RemovalPolicy,
-    /// Take over flows that are there already and belong to no catalog.
+    /// Whether to take over existing flows that have the same ID as a row and belong to no catalog. Otherwise such a
+    /// row is reported as bad. Default: `false`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub adopt: bool,
-    /// A flow document whose values may hold `${column}`, `${/pointer/into/it}`, `${lower(column)}` and
-    /// `${column|default}`.
+    /// The template: a flow document whose values may contain placeholders. `${column}` is a column's value,
+    /// `${/column/field}` a JSON pointer into a column, `${lower(column)}` the value in lower case, and
+    /// `${column|default}` supplies a default for a missing or null value. Write `$${` for a literal `${`. Build `id`
+    /// from a column that never changes, because positions are stored by flow ID.
     #[schemars(with = "BTreeMap<String, serde_json::Value>")]
     pub flow: TemplateValue,
 }
@@ -49,130 +57,144 @@ fn half_a_minute() -> Span {
     Span(Duration::from_secs(30))
 }
 
-/// Where the rows are.
+/// The system that a catalog's rows are read from. The coordinator does the reading, and any server may become the
+/// coordinator, so every server needs access.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase", deny_unknown_fields)]
 pub enum RowSource {
-    /// A query of PostgreSQL.
+    /// Read the rows with a PostgreSQL query.
     Postgres(PostgresRows),
-    /// A table of DynamoDB.
+    /// Read the items of a DynamoDB table.
     DynamoDb(DynamoDbRows),
-    /// A collection of MongoDB.
+    /// Read the documents of a MongoDB collection.
     MongoDb(MongoDbRows),
-    /// The answer of a web service.
+    /// Read the rows from a web service with HTTP GET.
     Http(HttpRows),
-    /// A file on the servers.
+    /// Read the rows from a file that exists on every server.
     File(FileRows),
-    /// What a command of `tenure.toml` prints: one JSON object a line.
+    /// Read the rows from the output of a command configured in `tenure.toml`. It must print one JSON object per line
+    /// and exit with status 0.
     Exec(ExecRows),
 }
 
-/// Rows of PostgreSQL.
+/// Reads a catalog's rows with a PostgreSQL query.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PostgresRows {
-    /// The connection string.
+    /// The PostgreSQL connection string, given as a secret, for example `{ env: CRM_URL }`.
     pub url: Secret,
-    /// One `select`. It runs in a transaction that cannot write.
+    /// A single `select` statement that returns one row per feed. It runs in a read-only transaction, with times in
+    /// UTC.
     pub query: String,
 }
 
-/// Items of DynamoDB, read with the servers' own credentials of AWS.
+/// Reads a catalog's rows from a DynamoDB table, with one consistent scan per read. Uses the servers' own AWS
+/// credentials, which need the `dynamodb:Scan` permission.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct DynamoDbRows {
-    /// The table.
+    /// The name of the table.
     pub table: String,
-    /// Default: that of the server's environment.
+    /// The AWS region of the table, for example `eu-west-1`. Default: the region configured in the server's
+    /// environment.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub region: Option<String>,
-    /// Another URL than that of AWS.
+    /// The URL of the DynamoDB endpoint, for example that of a local emulator. Default: the AWS endpoint of the region.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub endpoint: Option<String>,
-    /// The ARN of an IAM role to assume, for example to read a table in another account.
+    /// The ARN of an IAM role to assume, for example to read a table in another account. Default: no role is assumed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub role_arn: Option<String>,
 }
 
-/// Documents of MongoDB.
+/// Reads a catalog's rows from a MongoDB collection. Object IDs, UUIDs, decimals and dates are converted to text.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct MongoDbRows {
-    /// The connection string.
+    /// The MongoDB connection string, given as a secret, for example `{ env: MONGO_URL }`.
     pub url: Secret,
-    /// `database.collection`, or a collection of the database that the URL names.
+    /// The collection, as `database.collection`, or just `collection` if the connection string names the database.
     pub collection: String,
 }
 
-/// Rows of a web service.
+/// Reads a catalog's rows from a web service with HTTP GET. Redirects are not followed, and no proxy is used.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct HttpRows {
-    /// `http://` or `https://`. Links to further pages are followed within the same origin.
+    /// The URL of the list, starting with `http://` or `https://`. It must not contain credentials; use `bearer`
+    /// instead. Links to further pages are followed if they have the same scheme, host and port, for up to 2,000 pages.
     pub url: String,
-    /// Sent as `Authorization: Bearer`.
+    /// A secret token to send as `Authorization: Bearer TOKEN`. Default: none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bearer: Option<Secret>,
-    /// A PEM file with further certificate authorities to trust.
+    /// Path of a PEM file with certificate authorities to trust in addition to the system's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls_ca: Option<String>,
-    /// Default: by the answer's `Content-Type`, else `json`.
+    /// The format of the response. Default: detected from its `Content-Type`, otherwise `json`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub format: Option<RowFormat>,
-    /// A JSON pointer to the list within the answer.
+    /// A JSON pointer to the list of rows within the response, for example `/results`. Default: the response itself is
+    /// the list.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub items: String,
-    /// A JSON pointer to the row within each element.
+    /// A JSON pointer to the row within each element of the list, for example `/doc`. Default: the element itself is
+    /// the row.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub item: String,
-    /// `false` says that one response is the whole list, whatever totals or cursors it has.
+    /// Set to `false` to treat a single response as the complete list, even if it contains totals or cursors that
+    /// suggest more pages. Requires release 0.3.0 or later on all nodes. Default: `true`, which follows links to
+    /// further pages and fails the read if the list appears incomplete.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub paged: Option<bool>,
 }
 
-/// Rows of a file.
+/// Reads a catalog's rows from a file. To update the file, write a new one and rename it into place.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct FileRows {
-    /// The same on every server. Relative to the node's working directory.
+    /// Path of the file, which must be the same on every server. A relative path is resolved against the server's
+    /// working directory.
     pub path: String,
-    /// Default: by the file's ending, else `json`.
+    /// The format of the file. Default: detected from its extension, otherwise `json`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub format: Option<RowFormat>,
-    /// A JSON pointer to the list within the file.
+    /// A JSON pointer to the list of rows within the file, for example `/feeds`. Default: the file itself is the list.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub items: String,
 }
 
-/// Rows of a command.
+/// Reads a catalog's rows from the output of a command.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ExecRows {
-    /// The NAME of `[exec.NAME]` in `tenure.toml`.
+    /// The name of the command, as configured by `[exec.NAME]` in the `tenure.toml` of every server.
     pub name: String,
 }
 
-/// How a text holds rows.
+/// The format of a list of rows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum RowFormat {
-    /// An array of objects.
+    /// A JSON array of objects.
     Json,
-    /// One object after the other.
+    /// One JSON object per line.
     Ndjson,
-    /// A list of mappings.
+    /// A YAML list of mappings.
     Yaml,
-    /// A line with the columns' names, then a line a row.
+    /// A header line with the column names, followed by one line per row. The separator may be `,`, `;`, `|` or a tab.
+    /// An empty cell is a missing value.
     Csv,
 }
 
-/// When flows are removed whose rows are gone.
+/// Controls when a flow is removed after its row has disappeared from the catalog.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct RemovalPolicy {
-    /// A row has to be missing for so long, and in three whole reads.
+    /// How long a row must be missing before its flow is removed. It must also be missing from three consecutive
+    /// complete reads. Default: `10m`.
     pub after: Span,
-    /// If more of the catalog's flows would go within a day, a person has to approve.
+    /// The largest share of the catalog's flows that may be removed within 24 hours without approval. If more would be
+    /// removed, and more than 3, all pending removals are held until you run `tenure catalog approve`. Default: `5%`.
     pub most: Percent,
 }
 
@@ -182,14 +204,14 @@ impl Default for RemovalPolicy {
     }
 }
 
-/// A share, from `0%` to `100%`.
+/// A percentage from `0%` to `100%`, for example `5%`.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(try_from = "String", into = "String")]
 #[schemars(with = "String")]
 pub struct Percent(f64);
 
 impl Percent {
-    /// That share of so many, rounded down.
+    /// Returns this percentage of `all`, rounded down.
     pub fn of(self, all: usize) -> usize {
         (all as f64 * self.0 / 100.0) as usize
     }
@@ -201,7 +223,7 @@ impl TryFrom<String> for Percent {
     fn try_from(text: String) -> Result<Percent, String> {
         let number = text.strip_suffix('%').and_then(|number| number.trim().parse().ok());
         let share = number.filter(|number| (0.0..=100.0).contains(number)).map(Percent);
-        share.ok_or_else(|| format!("{text:?} is not a share; write one from 0% to 100%"))
+        share.ok_or_else(|| format!("{text:?} is not a percentage; write a value from 0% to 100%"))
     }
 }
 
@@ -212,7 +234,7 @@ impl From<Percent> for String {
 }
 
 impl RowSource {
-    /// Its word in a document.
+    /// Returns the key that selects this source in a catalog document.
     pub fn kind(&self) -> &'static str {
         match self {
             RowSource::Postgres(_) => "postgres",
@@ -226,19 +248,22 @@ impl RowSource {
 }
 
 impl CatalogDocument {
-    /// What is wrong outside of the template.
+    /// Validates everything except the template, and returns the problems found.
     pub fn problems(&self) -> Vec<SpecProblem> {
         let mut all = Vec::new();
         let mut add = |path: &str, message: String| all.push(SpecProblem { path: path.to_owned(), message });
         if self.every.0 < EVERY_MIN.0 {
-            add("every", format!("{} is too often; it must be at least {EVERY_MIN}", self.every));
+            add("every", format!("{} is too short; the interval must be at least {EVERY_MIN}", self.every));
         }
         let pointers = match &self.from {
             RowSource::Http(HttpRows { url, items, item, .. }) => {
                 match url.strip_prefix("https://").or_else(|| url.strip_prefix("http://")) {
                     None => add("from.http.url", "must start with http:// or https://".to_owned()),
                     Some(rest) if rest.split(['/', '?']).next().is_some_and(|host| host.contains('@')) => {
-                        add("from.http.url", "holds a password, which everybody would see; use `bearer`".to_owned());
+                        add(
+                            "from.http.url",
+                            "contains credentials, which any API user could read; use `bearer` instead".to_owned(),
+                        );
                     }
                     Some(_) => (),
                 }

@@ -1,4 +1,4 @@
-//! The fields of a flow document that a change touches. A failed wave holds only changes to the same fields.
+//! The fields of a flow document that a change touches. A failed wave holds back only changes to the same fields.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ const MAX_FIELDS: usize = 32;
 pub struct ChangedFields(BTreeSet<String>);
 
 impl ChangedFields {
-    /// The fields that differ, of those that can restart or move a flow.
+    /// Returns the fields that differ between two documents, considering only fields that can restart or move a flow.
     pub(super) fn between(old: &Document, new: &Document) -> ChangedFields {
         let mut fields = ChangedFields::default();
         let params = old.params.keys().chain(new.params.keys());
@@ -31,7 +31,7 @@ impl ChangedFields {
         fields
     }
 
-    /// The fields of several changes together.
+    /// Combines the fields of several changes.
     pub(super) fn union<'a>(all: impl Iterator<Item = &'a ChangedFields>) -> ChangedFields {
         let paths: BTreeSet<&str> = all.flat_map(ChangedFields::paths).collect();
         let are_too_many = paths.len() > MAX_FIELDS;
@@ -42,7 +42,7 @@ impl ChangedFields {
         ChangedFields(paths.into_iter().map(recorded).collect())
     }
 
-    /// True if a field of one set is, or contains, a field of the other.
+    /// True if a field of one set equals or contains a field of the other.
     pub(super) fn overlaps(&self, other: &ChangedFields) -> bool {
         let contains = |outer: &str, inner: &str| {
             inner.strip_prefix(outer).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
@@ -57,7 +57,7 @@ impl ChangedFields {
         self.0.is_empty()
     }
 
-    /// The paths, in alphabetical order.
+    /// Returns the paths in alphabetical order.
     pub fn paths(&self) -> impl Iterator<Item = &str> {
         self.0.iter().map(String::as_str)
     }
@@ -69,7 +69,7 @@ impl ChangedFields {
         }
     }
 
-    /// Paths have at most three parts, so all columns of a sink are one field.
+    /// Records the paths that differ. Paths have at most three parts, so all columns of a sink count as one field.
     fn descend(&mut self, path: String, old: &Value, new: &Value) {
         match (old.as_object(), new.as_object()) {
             (Some(before), Some(after)) if old != new && path.matches('.').count() < 2 => {

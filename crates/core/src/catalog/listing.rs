@@ -1,4 +1,4 @@
-//! One whole read of a catalog's source, its rows made into flow documents.
+//! The result of one complete read of a catalog, with its rows converted to flow documents.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,61 +6,62 @@ use serde::{Deserialize, Serialize};
 
 use crate::{flow::Document, id::FlowId};
 
-/// A row of which no flow can be made.
+/// A row that cannot be converted to a flow.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct BadRow {
-    /// The flow that it is for; none if that cannot be told.
+    /// The ID of the row's flow, or `None` if the row has no valid ID.
     pub flow: Option<FlowId>,
-    /// What is wrong, for people.
+    /// A description of the problem, for the user.
     pub why: String,
-    /// If the row's id is filled in but invalid: that id, trimmed and in lower case. `flow` is none then.
+    /// If the row's ID is present but invalid, that ID, trimmed and in lower case. `flow` is then `None`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub invalid_id: Option<String>,
 }
 
 impl BadRow {
-    /// A bad row with a valid id.
+    /// Creates a bad row that has a valid ID.
     pub fn of(flow: FlowId, why: String) -> BadRow {
         BadRow { flow: Some(flow), why, invalid_id: None }
     }
 
-    /// True if the row has no id at all, so that it could be the row of any flow.
+    /// True if the row has no ID at all, so that it could be the row of any flow.
     pub fn lacks_id(&self) -> bool {
         self.flow.is_none() && self.invalid_id.is_none()
     }
 }
 
-/// A row that release 0.2.0 read differently.
+/// A row that release 0.2.0 parsed differently.
 #[derive(Clone, PartialEq, Debug)]
 struct FormerReading {
-    /// The flow that it made of the row.
+    /// The flow document that release 0.2.0 produced from the row.
     document: Box<Document>,
-    /// The id that the row has now, if it is selected and has one.
+    /// The ID that the row has now, if the row is selected and has one.
     current: Option<FlowId>,
     is_bad_now: bool,
-    /// Its reading was wrong, so only an id or a sink is worth keeping.
+    /// Whether release 0.2.0 parsed the row incorrectly. If so, its result is kept only to preserve the flow's ID or
+    /// sink.
     was_wrong: bool,
 }
 
 /// All rows of one read.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Listing {
-    // Boxed, because a half-full tree of a hundred thousand documents would take twice their room.
+    // The documents are boxed, because a half-full tree of 100,000 inline documents would use twice the memory.
     pub(super) good: BTreeMap<FlowId, Box<Document>>,
     pub(super) bad: Vec<BadRow>,
-    /// The flows of bad rows.
+    /// The IDs of the bad rows.
     pub(super) spoiled: BTreeSet<FlowId>,
-    /// The flows that rows with an invalid id resemble. They do not count as missing.
+    /// The flows whose IDs match an invalid row ID after trimming and lower-casing. They do not count as missing.
     pub(super) resembled: BTreeSet<FlowId>,
     formers: Vec<FormerReading>,
-    /// What a person should know about the rows as a whole.
+    /// Notices for the user about the list as a whole.
     pub notices: Vec<String>,
 }
 
 impl Listing {
-    /// Takes in a row. Of several with one id none counts: their order is by chance.
+    /// Adds a row. If several rows have the same ID, all of them are bad, because their order is arbitrary.
     pub fn add(&mut self, row: Result<Document, BadRow>) {
-        let twice = |id: &FlowId| BadRow::of(id.clone(), "another row has the same id".to_owned());
+        let twice = |id: &FlowId| BadRow::of(id.clone(), "another row has the same ID".to_owned());
         let bad = match row {
             Ok(document) if self.has(&document.id) => twice(&document.id),
             Ok(document) => return drop(self.good.insert(document.id.clone(), Box::new(document))),
@@ -74,12 +75,12 @@ impl Listing {
         self.bad.push(bad);
     }
 
-    /// The documents of the good rows, in the order of their ids.
+    /// Returns the documents of the good rows, ordered by ID.
     pub fn documents(&self) -> impl Iterator<Item = &Document> {
         self.good.values().map(|document| &**document)
     }
 
-    /// Notes the flow that release 0.2.0 made of a row, which now gives `row`.
+    /// Records the document that release 0.2.0 produced from a row. `row` is the result that the row gives now.
     pub fn add_former(&mut self, document: Document, row: Option<&Result<Document, BadRow>>, was_wrong: bool) {
         if row.is_none_or(|row| row.as_ref() != Ok(&document)) {
             let current =
@@ -89,8 +90,8 @@ impl Listing {
         }
     }
 
-    /// Keeps the former reading of each row whose flow would otherwise lose its position or be removed. `stored` gives
-    /// the documents of the catalog's flows.
+    /// Keeps release 0.2.0's interpretation of each row whose flow would otherwise lose its position or be removed.
+    /// `stored` looks up the current document of one of the catalog's flows.
     pub(super) fn keep_former_readings<'s>(&mut self, stored: impl Fn(&FlowId) -> Option<&'s Document>) {
         let mut kept = Vec::new();
         for FormerReading { document, current, is_bad_now, was_wrong } in std::mem::take(&mut self.formers) {
@@ -114,14 +115,14 @@ impl Listing {
         if let Some(first) = kept.first() {
             let others = if kept.len() > 1 { format!(" and {} more", kept.len() - 1) } else { String::new() };
             self.notices.push(format!(
-                "release 0.2.0 read a value in the row of {first}{others} differently, such as 007 in YAML or 2.0 in \
-                 CSV; the flow keeps that reading, and with it its position. Write the value that the flow uses in \
-                 quotes in its row, so that it also holds in a rebuilt cluster"
+                "release 0.2.0 read a value in the row of {first}{others} differently, such as 007 in YAML \
+                 or 2.0 in CSV; the flow keeps the old value so that it does not lose its position. Put the \
+                 value that the flow uses in quotes in its row, so that a rebuilt cluster uses it too"
             ));
         }
     }
 
-    /// True if a row is for this flow, good or bad.
+    /// True if any row, good or bad, has this flow's ID.
     pub(super) fn has(&self, id: &FlowId) -> bool {
         self.good.contains_key(id) || self.spoiled.contains(id)
     }

@@ -1,11 +1,12 @@
-//! A catalog: a list of feeds that is read from where it already is, and one template that makes a flow of each row.
+//! Catalogs. A catalog is a list of feeds that is read from an external system, plus a template that turns each row
+//! into a flow.
 //!
 //! ```text
 //!   source --rows--> template --Listing--> Survey --> Reconciler --CatalogCommit--> flow records
-//!                                       (what differs)  (removals, waves)
+//!                                       (differences)   (removals, waves)
 //! ```
 //!
-//! A source may answer wrongly, so nothing that it says is carried out on all flows at once.
+//! A source may return wrong data, so its changes are never applied to all flows at once.
 
 mod document;
 mod fields;
@@ -32,5 +33,5 @@ pub use survey::Survey;
 pub use template::TemplateValue;
 pub use waves::Activity;
 
-/// So many bad rows, removals or failures are never too many, however short the list is.
+/// Up to this many bad rows, removals or failures are always tolerated, however short the list is.
 const FEW: usize = 3;

@@ -1,5 +1,5 @@
-//! The placeholders in a value of a template: `${column}`, `${/pointer}`, `${lower(column)}` and `${column|default}`.
-//! `$${` is `${` itself.
+//! Parses the placeholders in a template value: `${column}`, `${/pointer}`, `${lower(column)}` and `${column|default}`.
+//! `$${` is an escaped `${`.
 
 /// A part of a template's value.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -10,9 +10,9 @@ pub enum TemplatePiece {
     Column {
         /// The column, or a JSON pointer into one.
         name: String,
-        /// Used as written if the row has no value.
+        /// The default, used verbatim if the row has no value.
         default: Option<String>,
-        /// The row's value is converted to lower case.
+        /// Whether the row's value is converted to lower case.
         is_lowered: bool,
     },
 }
@@ -32,7 +32,7 @@ impl TemplatePiece {
                 continue;
             }
             let (inner, behind) =
-                after.split_once('}').ok_or("a `${` is not closed; write `$${` for these characters")?;
+                after.split_once('}').ok_or("a `${` is not closed; write `$${` for a literal `${`")?;
             pieces.extend((!text.is_empty()).then(|| TemplatePiece::Text(std::mem::take(&mut text))));
             pieces.push(placeholder(inner)?);
             rest = behind;
@@ -46,7 +46,7 @@ impl TemplatePiece {
         matches!(self, TemplatePiece::Column { is_lowered: true, .. })
     }
 
-    /// This piece within `lower(..)`, if it is a placeholder.
+    /// Returns this piece wrapped in `lower(..)` if it is a placeholder, and unchanged otherwise.
     pub(super) fn lowered(&self) -> TemplatePiece {
         let mut piece = self.clone();
         if let TemplatePiece::Column { is_lowered, .. } = &mut piece {
@@ -63,7 +63,7 @@ fn placeholder(inner: &str) -> Result<TemplatePiece, &'static str> {
     let argument = call.filter(|(function, _)| function.eq_ignore_ascii_case("lower")).map(|(_, argument)| argument);
     let name = argument.unwrap_or(expression).trim();
     if name.is_empty() {
-        return Err("`${}` names no column");
+        return Err("`${}` has no column name");
     }
     if argument.is_none() && default.is_some() && name.to_ascii_lowercase().starts_with("lower(") {
         return Err("the default goes after the parenthesis, as in `${lower(column)|default}`");

@@ -1,4 +1,4 @@
-//! What the store keeps of a catalog.
+//! The records that the store keeps for a catalog.
 
 use std::{fmt, str::FromStr};
 
@@ -10,12 +10,12 @@ use crate::{
     moment::Dice,
 };
 
-/// What a person wants.
+/// The stored definition of a catalog.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Catalog {
-    /// As applied, its secrets sealed.
+    /// The document as applied, with its secrets sealed.
     pub document: CatalogDocument,
-    /// Its flows are to be removed, and then the record.
+    /// Whether the catalog is being removed. Its flows are removed first, and then this record.
     #[serde(default)]
     pub forget: bool,
 }
@@ -23,31 +23,34 @@ pub struct Catalog {
 /// The catalog that a flow belongs to.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Owner {
-    /// Its name.
+    /// The catalog's name.
     pub catalog: CatalogName,
-    /// The revision that created its record: a new catalog of an old name owns nothing.
+    /// The revision that created the catalog's record. A new catalog with the same name does not own the old one's
+    /// flows.
     pub created: Revision,
 }
 
-/// What the next reader has to know when this one dies. Created and removed with its catalog.
+/// The reconciliation state that the next coordinator needs after a failover. Created and removed with its catalog.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CatalogSync {
-    /// Removals without approval in each of the last hours, the present one first.
+    /// The number of flows removed without approval in each recent hour, starting with the current hour.
     pub removed: Vec<usize>,
-    /// What is left of a list of removals that a person approved.
+    /// The digest of the approved removals that have not been carried out yet.
     pub approved: Option<ListDigest>,
-    /// The last wave of changes, until it has gone well.
+    /// The current wave of changes. It is kept until it has succeeded.
     pub wave: Option<Wave>,
-    /// Rises when a person asks for a read.
+    /// A counter that is incremented whenever a user requests a read.
+    #[serde(rename = "asked")]
     pub asked: u64,
-    /// Earlier waves that failed, oldest first. Each holds the changes that touch one of its fields.
+    /// Earlier waves that failed, oldest first. Each holds back the changes that touch one of its fields.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub parked: Vec<Wave>,
 }
 
 impl CatalogSync {
-    /// Ends the wave with that digest, so that the changes that it holds go on. False if there is no such wave.
+    /// Ends the wave with the given digest, which releases the changes that it holds back. Returns false if there is no
+    /// such wave.
     pub fn approve_wave(&mut self, digest: ListDigest) -> bool {
         let before = self.parked.len();
         self.parked.retain(|wave| wave.digest() != digest);
@@ -58,22 +61,23 @@ impl CatalogSync {
 /// Running flows that are changed together.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Wave {
-    /// Which, in the order of their ids.
+    /// The flows in the wave, ordered by ID.
     pub flows: Vec<FlowId>,
-    /// When it was decided. A wave takes several commits: a flow whose record is not later still has its turn.
+    /// The revision at which the wave was planned. A wave can take several commits, and a flow whose record is not
+    /// newer than this has yet to be changed.
     pub since: Revision,
-    /// The fields that it changes in their documents.
+    /// The document fields that the wave changes.
     #[serde(default, skip_serializing_if = "ChangedFields::is_unknown")]
     pub fields: ChangedFields,
 }
 
-/// Names a set of flows: the sum of their ids' hashes.
+/// Identifies a set of flows by the sum of the hashes of their IDs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ListDigest(u32);
 
 impl ListDigest {
-    /// Of these flows, in any order.
+    /// Computes the digest of the given flows. Their order does not matter.
     pub fn of<'a>(flows: impl IntoIterator<Item = &'a FlowId>) -> ListDigest {
         let hash = |id: &FlowId| Dice::from_seed(1).fork(id.as_str()).roll() as u32;
         ListDigest(flows.into_iter().map(hash).fold(0, u32::wrapping_add))

@@ -1,27 +1,28 @@
-//! Absent is not gone: when a flow without a row is removed, and when a person has to approve.
+//! Decides when a flow whose row is missing is removed, and when the removal needs an operator's approval.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use super::{BadRow, CatalogSync, FEW, HeldFlows, ListDigest, RemovalPolicy, Survey};
 use crate::{id::FlowId, moment::Moment};
 
-/// A row has to be missing in so many whole reads in a row: a scan is no snapshot, and sources start empty.
+/// Number of consecutive complete reads in which a row must be missing. One is not enough, because a scan is not a
+/// snapshot and a source may be empty just after it starts.
 const READS: u32 = 3;
-/// The count of removals is shifted so often, by the reader's steady clock ...
+/// The length of one bucket of the removal count, measured on the reader's monotonic clock.
 pub(super) const HOUR: Duration = Duration::from_secs(3600);
-/// ... and so many are kept: the present one, and a whole day.
+/// The number of hourly buckets kept: the current one and a full day.
 const HOURS: usize = 25;
-/// Another catalog may take a flow over once its row has been missing in so many reads in a row.
+/// Another catalog may take a flow over once its row has been missing in this many consecutive reads.
 const HAND_OVER_READS: u32 = 2;
 
-/// The flows without a row. A new reader counts anew, which only delays removals.
+/// Tracks the flows whose rows are missing. A new reader starts counting from zero, which can only delay removals.
 #[derive(Debug, Default)]
 pub(super) struct Removals {
     missing: BTreeMap<FlowId, Absence>,
     /// How many flows have a row.
     present: usize,
     is_list_empty: bool,
-    /// A row of the last read has no id, so it could be the row of any missing flow.
+    /// Whether a row of the last read has no ID, and so could be the row of any missing flow.
     has_row_without_id: bool,
 }
 
@@ -30,11 +31,11 @@ struct Absence {
     since: Moment,
     reads: u32,
     is_due: bool,
-    /// Another catalog lists the flow, so it is not removed.
+    /// Whether another catalog lists the flow. If so, it is not removed.
     is_claimed: bool,
 }
 
-/// What becomes of the flows that have been missing for long enough.
+/// The decision about the flows that have been missing for long enough to be removed.
 enum RemovalDecision {
     Allowed,
     Approved,
@@ -42,11 +43,13 @@ enum RemovalDecision {
 }
 
 impl Removals {
-    /// Takes in a read that counts. Only a read makes a removal due: the time of an outage proves nothing.
+    /// Processes an accepted read. Only a read can make a removal due, because time spent in an outage does not show
+    /// that a row is gone.
     pub(super) fn read(&mut self, now: Moment, survey: &Survey, policy: RemovalPolicy) {
         let has_row_without_id = survey.bad.iter().any(BadRow::lacks_id);
         if std::mem::replace(&mut self.has_row_without_id, has_row_without_id) && !has_row_without_id {
-            // The reads so far prove no absence, so they must not count towards a removal without approval.
+            // The earlier reads had a row without an ID and do not prove that any row was absent. They must not count
+            // towards a removal without approval.
             self.missing.clear();
         }
         let absence = |id: &FlowId| {
@@ -59,7 +62,7 @@ impl Removals {
         self.is_list_empty = survey.rows == 0;
     }
 
-    /// Forgets the flows that are removed.
+    /// Stops tracking the flows that no longer exist.
     pub(super) fn retain(&mut self, is_there: impl Fn(&FlowId) -> bool) {
         self.missing.retain(|id, _| is_there(id));
     }
@@ -69,8 +72,8 @@ impl Removals {
         self.missing.iter_mut().for_each(|(id, absence)| absence.is_claimed = is_claimed(id));
     }
 
-    /// True if the flow has been missing for long enough to be handed over. A row without an id may be the flow's, and
-    /// an empty list may be a fault of the source.
+    /// True if the flow has been missing for long enough to be handed over to another catalog. A row without an ID
+    /// prevents this, because it may be the flow's. An empty list delays it, because the source may be faulty.
     pub(super) fn releases(&self, id: &FlowId) -> bool {
         let is_gone = |it: &Absence| if self.is_list_empty { it.is_due } else { it.reads >= HAND_OVER_READS };
         !self.has_row_without_id && self.missing.get(id).is_some_and(is_gone)
@@ -80,7 +83,7 @@ impl Removals {
         self.missing.len()
     }
 
-    /// The flows to remove now, of those that `fitting` says fit into a commit; `sync` is brought up to date.
+    /// Returns the flows to remove now, and updates `sync`. `fitting` returns how many of them fit into one commit.
     pub(super) fn next(
         &self,
         sync: &mut CatalogSync,
@@ -92,7 +95,8 @@ impl Removals {
         let rest = due.split_off(fitting(&due));
         match ruling {
             RemovalDecision::Approved => sync.approved = (!rest.is_empty()).then(|| ListDigest::of(&rest)),
-            // The list is another one now. The approval must not wait for the day on which it is the same again.
+            // The list has changed since it was approved. Discard the approval, so that it cannot apply if the same
+            // list recurs later.
             _ if sync
                 .approved
                 .is_some_and(|approved| approved != ListDigest::of(self.unclaimed().map(|(id, _)| id))) =>
@@ -110,7 +114,7 @@ impl Removals {
         due
     }
 
-    /// The removals that wait for a person.
+    /// Returns the removals that are waiting for approval.
     pub(super) fn held(&self, sync: &CatalogSync, policy: RemovalPolicy) -> Option<HeldFlows> {
         let due = self.due();
         let is_held = !due.is_empty() && matches!(self.rule(&due, sync, policy), RemovalDecision::Held);
@@ -138,7 +142,7 @@ impl Removals {
     }
 }
 
-/// Begins another hour. Once a day has passed without a removal, nothing is left to shift.
+/// Starts a new hourly bucket. The list becomes empty after a day without removals.
 pub(super) fn shift(removed: &mut Vec<usize>) {
     removed.insert(0, 0);
     removed.truncate(HOURS);

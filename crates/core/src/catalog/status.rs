@@ -1,65 +1,68 @@
-//! What the reader of a catalog tells the servers. It is never stored.
+//! The status that a catalog's reader sends to the servers. It is never stored.
 
 use serde::{Deserialize, Serialize};
 
 use super::{BadRow, ChangedFields, ListDigest};
 use crate::id::{CatalogName, FlowId, Revision};
 
-/// So many bad rows and held flows are named.
+/// Maximum number of bad rows or held flows listed in a status.
 pub(super) const NAMED_MAX: usize = 1000;
 
-/// How a catalog is doing.
+/// The current status of a catalog.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CatalogStatus {
-    /// Which.
+    /// The catalog's name.
     pub catalog: CatalogName,
-    /// When its reader was elected; a later one's word counts.
+    /// The revision at which the reporting coordinator was elected. A status from a later coordinator takes precedence.
+    #[serde(rename = "office")]
     pub office: Revision,
-    /// The revision of the catalog's record that is read.
+    /// The revision of the catalog record that the reader uses.
     pub generation: Revision,
-    /// Up to which number the reads that people asked for have ended; none before the first read has.
+    /// The number of the latest requested read that has finished, or `None` until the first read finishes.
+    #[serde(rename = "answered")]
     pub answered: Option<u64>,
-    /// How long ago the last read ended that counted, in milliseconds.
+    /// Time since the last accepted read finished, in milliseconds.
     pub read_age_ms: Option<u64>,
-    /// Why the last read did not count.
+    /// Why the last read was not accepted, if it was not.
     pub error: Option<String>,
-    /// How many rows the last read had that counted.
+    /// The number of rows in the last accepted read.
     pub rows: usize,
-    /// How many rows were bad in the last whole read.
+    /// The number of bad rows in the last complete read.
     pub bad_rows: usize,
-    /// The first of them.
+    /// The first bad rows, up to a limit.
     pub bad: Vec<BadRow>,
-    /// What a person should know about the rows as a whole.
+    /// Notices for the user about the list as a whole.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notices: Vec<String>,
     /// Rows whose flows are still to be created.
     pub to_create: usize,
     /// Flows that are still to be changed.
     pub to_change: usize,
-    /// Flows without a row.
+    /// The number of flows whose rows are missing.
     pub missing: usize,
-    /// Removals that wait for a person.
+    /// Removals that are waiting for approval.
     pub held_removals: Option<HeldFlows>,
-    /// The flows that do not run, of the newest wave that holds changes.
+    /// The flows that are not running in the newest wave that holds back changes.
     pub failed_wave: Option<HeldFlows>,
-    /// The same for the other waves that hold changes.
+    /// The flows that are not running in each older wave that holds back changes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub earlier_failed_waves: Vec<HeldFlows>,
-    /// How many changes these waves hold. Release 0.2.0 does not report it: there, a failed wave holds all changes.
+    /// The number of changes that failed waves hold back. Release 0.2.0 does not report this, because there a failed
+    /// wave holds back all changes.
     #[serde(default)]
     pub held_changes: Option<usize>,
 }
 
-/// Flows that a person has to look at.
+/// A set of flows that is waiting for an operator's approval.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct HeldFlows {
-    /// How many.
+    /// The number of flows in the set.
     pub count: usize,
-    /// The first of them.
+    /// The first flows of the set, up to a limit.
     pub flows: Vec<FlowId>,
-    /// What the person approves.
+    /// The digest that the operator passes to `tenure catalog approve`.
     pub digest: ListDigest,
-    /// For a failed wave, the fields whose changes it holds.
+    /// For a failed wave, the fields whose changes it holds back.
     #[serde(default, skip_serializing_if = "ChangedFields::is_unknown")]
     pub fields: ChangedFields,
 }

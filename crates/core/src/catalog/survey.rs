@@ -1,43 +1,44 @@
-//! How a listing differs from the flows that are there.
+//! Compares a catalog's listing with the existing flows.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{BadRow, ChangedFields, FEW, Listing, Owner, waves::interrupts};
 use crate::{cluster_state::ClusterState, flow::Document, id::FlowId, record::Flow};
 
-/// With more than one bad row in so many, the template or the source is to blame and not the rows.
+/// If more than one row in this many is bad, the template or the source is probably at fault rather than the rows.
 const BAD_ONE_IN: usize = 5;
-/// Template and source are evidently right if at most one of the catalog's flows in so many has lost its good row.
+/// The template and the source are considered correct if at most one in this many of the catalog's flows has lost its
+/// good row.
 const LOST_ONE_IN: usize = 10;
 
-/// What a read asks for. Rows whose flows are as they should be are only counted.
+/// The changes that one read calls for. Rows whose flows are already up to date are only counted.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Survey {
     /// How many rows there are, bad ones included.
     pub rows: usize,
     /// Rows without a flow, or whose flow is being removed.
     pub new: BTreeMap<FlowId, Box<Document>>,
-    /// Rows whose flow has another document, or is to be adopted.
+    /// Rows whose flow has a different document, or is to be adopted.
     pub changed: BTreeMap<FlowId, Box<Document>>,
-    /// Rows that change nothing.
+    /// Bad rows, which leave their flows unchanged.
     pub bad: Vec<BadRow>,
     /// Flows of the catalog without a row.
     pub missing: Vec<FlowId>,
     /// How many flows the catalog has.
     pub owned: usize,
-    /// What a person should know about the rows as a whole.
+    /// Notices for the user about the list as a whole.
     pub notices: Vec<String>,
     /// The fields of each change that would interrupt a running flow.
     pub(super) fields: BTreeMap<FlowId, ChangedFields>,
-    /// Rows whose flows belong to another catalog, with the document if the row is otherwise good. They are among the
-    /// bad rows until the flow is handed over.
+    /// Rows whose flows belong to another catalog, with the document if the row is otherwise good. They count as bad
+    /// rows until the flow is handed over.
     pub(super) claimed: BTreeMap<FlowId, Option<Box<Document>>>,
     /// How many of the catalog's flows have a good row.
     intact: usize,
 }
 
 impl Survey {
-    /// Compares, for the catalog that is `owner`.
+    /// Compares a listing of the catalog `owner` with the flows in `state`.
     pub fn of(mut listing: Listing, owner: &Owner, adopt: bool, state: &ClusterState) -> Survey {
         let is_own = |flow: &Flow| !flow.forget && foreign(flow, owner, adopt, state).is_none();
         listing.keep_former_readings(|id| Some(&state.flows.get(id).filter(|it| is_own(&it.value))?.value.document));
@@ -72,8 +73,8 @@ impl Survey {
         survey
     }
 
-    /// Why the read does not count, if it does not. This guards against a wrong template or list, not against single
-    /// customers' rows.
+    /// Returns why the read must be rejected, if it must. This guards against a wrong template or list, not against
+    /// errors in individual customers' rows.
     pub fn refusal(&self) -> Option<String> {
         let is_claimed = |row: &BadRow| row.flow.as_ref().is_some_and(|id| self.claimed.contains_key(id));
         let (bad, rows) = (self.bad.iter().filter(|row| !is_claimed(row)).count(), self.rows);
@@ -110,20 +111,20 @@ impl Survey {
     }
 }
 
-/// True for a flow of that catalog that is not being removed.
+/// True if the flow belongs to `owner` and is not being removed.
 pub(super) fn is_kept_by(flow: &Flow, owner: &Owner) -> bool {
     flow.owner.as_ref() == Some(owner) && !flow.forget
 }
 
-/// Why the catalog may not write that flow, if it may not.
+/// Returns why the catalog may not write this flow, or `None` if it may.
 pub(super) fn foreign(flow: &Flow, owner: &Owner, adopt: bool, state: &ClusterState) -> Option<String> {
     match state.owner_of(flow) {
         Some(other) if other != owner => Some(format!(
-            "the id belongs to the catalog {}; the flow is handed over once that catalog no longer lists it",
+            "the ID belongs to the catalog {}; the flow is handed over once that catalog no longer lists it",
             other.catalog
         )),
-        None if flow.transfer.is_some() => Some("the id belongs to a transfer of a control plane".to_owned()),
-        None if !adopt => Some("a flow of this id is there already; `adopt: true` takes it over".to_owned()),
+        None if flow.transfer.is_some() => Some("the ID belongs to a transfer of a control plane".to_owned()),
+        None if !adopt => Some("a flow with this ID already exists; set `adopt: true` to take it over".to_owned()),
         Some(_) | None => None,
     }
 }

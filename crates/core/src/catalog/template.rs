@@ -1,4 +1,4 @@
-//! A flow document that is not filled in yet, and so has no types.
+//! A flow document template. Its placeholders are not filled in yet, so its values are untyped.
 
 use indexmap::IndexMap;
 use serde::{Deserialize, Serialize};
@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use super::TemplatePiece;
 use crate::flow::spec::{HasSecrets, Sealed, Secret, Value};
 
-/// Where a flow document has secrets; `*` is any key.
+/// The paths at which a flow document can contain secrets. `*` matches any key.
 const SECRET_PLACES: [&[&str]; 5] = [
     &["source", "ingest", "token"],
     &["sink", "*", "headers", "*"],
@@ -15,11 +15,11 @@ const SECRET_PLACES: [&[&str]; 5] = [
     &["sink", "*", "url"],
 ];
 
-/// A template, or a part of one. Keys keep their order: it is that of a table's columns.
+/// A template, or a part of one. Keys keep their order, because it determines the order of a table's columns.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum TemplateValue {
-    /// A value without parts.
+    /// A scalar value.
     Scalar(Value),
     /// A list.
     List(Vec<TemplateValue>),
@@ -28,7 +28,7 @@ pub enum TemplateValue {
 }
 
 impl TemplateValue {
-    /// What a mapping has under that key.
+    /// Returns the value under `key`, if this is a mapping.
     pub fn get(&self, key: &str) -> Option<&TemplateValue> {
         if let TemplateValue::Map(entries) = self { entries.get(key) } else { None }
     }
@@ -42,8 +42,8 @@ impl TemplateValue {
         }
     }
 
-    /// True if every row that has a valid id under the `former` template gets the same id from this one. A valid id is
-    /// in lower case already, so `lower(..)` may be added, but not removed.
+    /// True if every row that has a valid ID under the `former` template gets the same ID from this one. A valid ID is
+    /// already in lower case, so `lower(..)` may be added, but not removed.
     pub fn keeps_ids_of(&self, former: &TemplateValue) -> bool {
         let pieces = |template: &TemplateValue| template.get("id")?.pieces();
         match (pieces(former), pieces(self)) {

@@ -1,4 +1,4 @@
-//! Running flows are changed a few at a time, so that a wrong template stops four feeds and not all.
+//! Waves. Running flows are changed a few at a time, so that a wrong template stops four feeds rather than all of them.
 
 use std::time::Duration;
 
@@ -11,26 +11,28 @@ use crate::{
 
 pub(super) const FIRST: usize = 4;
 const LARGEST: usize = 256;
-/// At most so many failed waves are parked. One more holds all changes.
+/// Maximum number of parked waves. One more failed wave holds back all changes.
 pub(super) const MAX_PARKED: usize = 8;
-/// A wave is judged so long after its last change: until then "running" may be the word from before.
+/// Delay between a wave's last change and its evaluation. Any sooner, a report of "running" may predate the change.
 pub(super) const JUDGED_AFTER: Duration = Duration::from_secs(10);
-/// A wave that has not gone well after so long is told to people.
+/// A wave that is still failing after this long is reported to the user.
 pub(super) const TOLD_AFTER: Duration = Duration::from_secs(60);
 
-/// What a change of a flow would interrupt.
+/// How active a flow is, which determines whether changing it would interrupt anything.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Activity {
-    /// Nothing: it is stopped, fails, stores nothing of what comes, or finds no node.
+    /// A change interrupts nothing, because the flow is not meant to run, is failing, stores none of its records, or
+    /// has no node.
     Idle,
-    /// That is not known yet: it starts or moves, or its node is silent.
+    /// The activity is not known yet, because the flow is starting or moving, or its node is not reporting.
     Unsettled,
-    /// A feed that has been read for some seconds.
+    /// The flow has been reading its feed for several seconds.
     Steady,
 }
 
 impl Activity {
-    /// Of a flow that is doing so, has been at its stage for so long, and has stored records lately or not.
+    /// Classifies a flow. `lasted` is the time spent in its current stage, and `stores` is whether it has stored
+    /// records recently.
     pub fn of(
         desired: Desired,
         condition: FlowCondition,
@@ -40,13 +42,13 @@ impl Activity {
     ) -> Activity {
         match (condition, code) {
             _ if desired != Desired::Run => Activity::Idle,
-            // These say something of the cluster, and hit all flows at once.
+            // These reasons describe the cluster rather than the flow, and affect all flows at once.
             (_, Some(Code::NoNews | Code::LeaseDoubtful)) => Activity::Unsettled,
             (FlowCondition::NeedsYou | FlowCondition::Retrying, _) => Activity::Idle,
-            // An upstream may have asked for a pause of hours.
+            // An upstream may have requested a delay of hours, so do not wait for such a flow.
             (_, Some(Code::Paced)) if lasted >= TOLD_AFTER => Activity::Idle,
             _ if lasted < STEADY => Activity::Unsettled,
-            // With a wrong codec a flow is connected, too.
+            // A flow with a wrong codec still connects, so also check that it stores records.
             (_, Some(Code::BadRecords | Code::RepeatsOnly)) if !stores => Activity::Idle,
             (FlowCondition::Running | FlowCondition::Notable, _) => Activity::Steady,
             (FlowCondition::Starting | FlowCondition::Stopping | FlowCondition::Stopped, _) => Activity::Unsettled,
@@ -54,31 +56,31 @@ impl Activity {
     }
 }
 
-/// True if a running flow starts anew, or may lose its node, when the one document replaces the other.
+/// True if replacing `old` with `new` restarts a running flow or may move it off its node.
 pub(super) fn interrupts(old: &Document, new: &Document) -> bool {
     !old.same_pipeline(new)
         || stops_on_lease_loss(old) != stops_on_lease_loss(new)
         || old.placement.require != new.placement.require
 }
 
-/// How a wave has gone.
+/// The outcome of a wave.
 pub(super) enum WaveOutcome {
-    /// Enough of its flows run.
+    /// Enough of the wave's flows are running.
     Succeeded,
-    /// Too many do not run. These are the ones that the catalog still has.
+    /// Too many of the wave's flows are not running. Contains those that the catalog still owns.
     Failed(Vec<FlowId>),
-    /// It holds nothing, and proves nothing either, because flows of it are gone.
+    /// Some of the wave's flows were removed. The wave holds back no changes, but does not count as a success.
     Ended,
 }
 
 impl Wave {
-    /// Names the wave for an approval.
+    /// Returns the digest that identifies the wave in an approval.
     pub(super) fn digest(&self) -> ListDigest {
         ListDigest::of(&self.flows)
     }
 
-    /// A flow that was stopped or removed counts as not running, or else stopping one broken flow would release the next
-    /// wave. The wave ends once all flows that do not run are gone.
+    /// Evaluates the wave. A flow that was stopped or removed counts as not running, because otherwise stopping one
+    /// broken flow would release the next wave. The wave ends once all flows that are not running have been removed.
     pub(super) fn outcome(
         &self,
         activity: &dyn Fn(&FlowId) -> Activity,
@@ -98,7 +100,8 @@ impl Wave {
     }
 }
 
-/// How many flows the wave after that one has. A catalog that was changed since begins small again.
+/// Returns the size of the wave that follows `last`. The size is reset if the catalog has changed since `last` was
+/// planned.
 pub(super) fn size_after(last: &Wave, catalog: Revision) -> usize {
     if last.since >= catalog { (last.flows.len() * 2).clamp(FIRST, LARGEST) } else { FIRST }
 }

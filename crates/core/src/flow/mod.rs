@@ -1,4 +1,4 @@
-//! A flow: what a person asked for, what its connectors promise, how it is doing.
+//! Flows: their documents, the guarantees of their connectors, and their state.
 
 pub mod condition;
 pub mod health;

@@ -1,5 +1,5 @@
-//! What a flow's connectors can and cannot guarantee, as values: the planner, `tenure explain`,
-//! the API and the documentation read the same answer.
+//! The guarantees of a flow's connectors, as values. The planner, `tenure explain`, the API and the documentation all
+//! derive them from here.
 
 use std::fmt;
 
@@ -8,49 +8,50 @@ use serde::{Deserialize, Serialize};
 
 use super::spec::{Document, Hello, Readers, Sink, placeholders};
 
-/// What happens to data across a hand-over or a crash.
+/// The delivery guarantee of a flow across a handover or a crash.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Replay {
-    /// The feed carries positions and resumes from one; what the position covers arrives exactly once.
+    /// Exactly once. The feed has positions and resumes from the one stored with the data.
     Resumes,
-    /// The feed carries positions, but nothing tells the source where to go on (no `{position}`
-    /// where it could be used). Whether a new connection begins anew or with what comes next is the
-    /// feed's own choice: what it leaves out is missing, and what it sends again is stored again
-    /// unless its positions are known to rise (`order: increasing`).
+    /// Depends on the feed. It has positions, but the flow does not send `{position}` to the upstream, so the upstream
+    /// decides where a new connection starts. Records that it skips are lost. Records that it repeats are stored again,
+    /// unless the flow has `order: increasing`.
     Depends,
-    /// The feed resumes from a position that is kept beside the sink, and may lag. At least once.
+    /// At least once. The feed resumes from a position that is stored outside the sink and may lag behind it.
     Repeats,
-    /// Fire and forget: what was sent while nobody listened is gone. At most once.
+    /// At most once. Records that the upstream sends while no node is reading are lost.
     FireAndForget,
 }
 
-/// Who keeps a stale holder from writing.
+/// The mechanism that prevents a former holder of a flow from writing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Fencing {
-    /// The sink checks the token in the data's own transaction.
+    /// The sink checks the fencing token in the same transaction that writes the data.
     Enforced,
-    /// Only the lease: the holder stops itself before its session can have expired.
+    /// Only the lease protects the sink: the holder stops itself before its session can have expired.
     LeaseOnly,
 }
 
-/// What the holder does when its session is doubtful.
+/// How a node treats a running flow when it cannot renew its session with the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum OnLeaseLoss {
-    /// Go on as an orphan: each commit still proves ownership to the sink.
+    /// Keep the flow running. Each commit still proves to the sink that the node holds the flow. Requires a database
+    /// sink.
     RideThrough,
-    /// Stop within the stop budget (a *strict* flow).
+    /// Stop the flow before the session can have expired, so that it never has two readers (a strict flow). Failover
+    /// takes longer.
     Stop,
 }
 
-/// The promises of one flow.
+/// The guarantees of one flow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Promise {
-    /// Across a hand-over.
+    /// The delivery guarantee across a handover or a crash.
     pub replay: Replay,
-    /// Against a stale holder.
+    /// The protection against writes by a former holder.
     pub fencing: Fencing,
     /// True if the upstream allows only one connection.
     pub one_reader: bool,
@@ -58,7 +59,7 @@ pub struct Promise {
     pub on_lease_loss: OnLeaseLoss,
 }
 
-/// What this flow's connectors promise.
+/// Derives the guarantees of a flow from its document.
 pub fn promise(document: &Document) -> Promise {
     let keeps_position = !matches!(document.sink, Sink::Stdout(_));
     let is_fenced = document.sink.database().is_some();
@@ -78,13 +79,13 @@ pub fn promise(document: &Document) -> Promise {
     Promise { replay, fencing, one_reader, on_lease_loss }
 }
 
-/// True if the flow stops when its node's session is doubtful: what its document says, or what its
-/// connectors make the default.
+/// True if the flow stops while its node's session is unconfirmed. Uses the document's setting, or else the default for
+/// its connectors.
 pub fn stops_on_lease_loss(document: &Document) -> bool {
     document.supervision.on_lease_loss.unwrap_or_else(|| promise(document).on_lease_loss) == OnLeaseLoss::Stop
 }
 
-/// True if the source is told where to go on.
+/// True if the flow sends its resume position to the upstream.
 pub fn is_told_position(document: &Document) -> bool {
     let source = &document.source;
     let hello = source.talk().hello.into_iter().flat_map(Hello::texts);
@@ -97,13 +98,14 @@ impl fmt::Display for Replay {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Replay::Resumes => "exactly once: the feed resumes from the position stored with the data",
-            Replay::Repeats => "at least once: a lost node repeats about its last second, a planned move nothing",
+            Replay::Repeats => {
+                "at least once: about the last second is repeated when a node is lost, and nothing in a planned move"
+            }
             Replay::Depends => {
-                "it depends on the feed, which is not told where to go on: what it leaves out is missing"
+                "depends on the feed: the flow does not send its position, so records that the upstream \
+                 skips are lost"
             }
-            Replay::FireAndForget => {
-                "at most once across a hand-over: what the upstream sends while nobody reads is gone"
-            }
+            Replay::FireAndForget => "at most once across a handover: records sent while no node is reading are lost",
         })
     }
 }
@@ -112,9 +114,9 @@ impl fmt::Display for Fencing {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Fencing::Enforced => {
-                "enforced by the sink: a stale holder's rows are refused in the data's own transaction"
+                "enforced by the sink: a former holder's rows are refused in the transaction that would write them"
             }
-            Fencing::LeaseOnly => "by the lease alone: a request already on the wire may land late",
+            Fencing::LeaseOnly => "by the lease only: a request that is already in flight may still arrive late",
         })
     }
 }

@@ -1,5 +1,5 @@
-//! How a pipeline ended, and what happens next: every rule about restarts, each with its reason. The supervisor decides;
-//! the shell sleeps.
+//! The rules for what happens after a pipeline ends, including all restart and backoff rules. This module only decides;
+//! the runtime does the waiting.
 
 use std::time::Duration;
 
@@ -10,98 +10,102 @@ use super::{
 };
 use crate::{moment::Dice, token::Token};
 
-/// The first retry comes within this span; each further failure doubles it.
+/// Upper bound of the delay before the first retry. It doubles with each further failure.
 pub const BACKOFF_FIRST: Duration = Duration::from_millis(500);
-/// No retry waits longer than this.
+/// Maximum delay before a retry.
 pub const BACKOFF_MAX: Duration = Duration::from_secs(30);
-/// What a person waits for is tried again within this span; it doubles, too.
+/// Initial backoff for operations that a user is waiting for, such as raising a fence. It doubles with each failure.
 pub const ASK_AGAIN_FIRST: Duration = Duration::from_millis(300);
-/// And no longer than this.
+/// Maximum backoff for operations that a user is waiting for.
 pub const ASK_AGAIN_MAX: Duration = Duration::from_secs(3);
-/// A pipeline that ran this long starts over with [`BACKOFF_FIRST`] when it fails.
+/// If a pipeline ran for at least this long before it failed, its backoff is reset to [`BACKOFF_FIRST`].
 pub const HEALTHY_AFTER: Duration = Duration::from_secs(10);
-/// How long a node that may have missed its successor waits to hear of it before it says that the
-/// store has gone back.
+/// How long a node that may have been replaced waits to learn of its successor, before it reports that the store has
+/// lost data.
 pub const SUCCESSOR_IS_HEARD_OF: Duration = Duration::from_secs(5);
 
 /// How a pipeline ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Exit {
-    /// It was told to stop; everything it had read is settled (or was dropped, if told so).
+    /// The pipeline was asked to stop. Everything that it had read is committed, or was dropped if the stop requested
+    /// that.
     Stopped,
-    /// A finite feed has ended, and all of it is settled.
+    /// A finite feed has ended, and all of its records are committed.
     Finished,
-    /// Something went wrong that may go right later.
+    /// The pipeline failed with an error that a retry may resolve.
     Failed(Reason),
-    /// The sink knows a greater token. Not a failure, and never retried under this epoch.
+    /// The sink holds a higher fencing token. This is not a failure, and is never retried under this epoch.
     Fenced {
         /// The token that the sink holds.
         by: Token,
     },
-    /// The sink knows a token greater than any that the coordination store ever issued to this
-    /// owner at its claim: the store went back in time (`COORD_STORE_REGRESSED`). The flow is parked.
+    /// At the claim, the sink held a fencing token higher than any that the store has issued to this holder. The store
+    /// has lost data (`COORD_STORE_REGRESSED`), and the flow is parked.
     Regressed {
         /// The token that the sink holds.
         stored: Token,
     },
-    /// The orphan looked, and either its token has moved on or the sink did not answer in time.
+    /// The flow was running without a confirmed session, and a fence check found a newer token or timed out.
     OrphanEnded,
 }
 
 impl Exit {
-    /// What the end of a source means, once everything before it is settled. A command that is closed has ended well.
+    /// Returns the exit for a source that has ended, once all its records are committed. For a command, `SourceClosed`
+    /// means that it exited successfully.
     pub fn of_source(flow: &Document, end: Reason) -> Exit {
         let is_sure = end.code == Code::SourceEnded || end.code == Code::SourceClosed && flow.source.exec.is_some();
         if flow.source.finite && is_sure { Exit::Finished } else { Exit::Failed(end) }
     }
 }
 
-/// What a node knows of a flow whose pipeline has ended.
+/// The node's context for a flow whose pipeline has ended.
 #[derive(Clone, Copy, Debug)]
 pub struct Circumstances {
-    /// The token that it ran under.
+    /// The fencing token that the pipeline ran under.
     pub token: Token,
-    /// It had been told to end.
+    /// Whether the pipeline had been asked to stop.
     pub told: bool,
-    /// The node's session is live.
+    /// Whether the node's session is live.
     pub live: bool,
-    /// Another node may have the flow by now, and this one would not know.
+    /// Whether another node may have taken over the flow without this node knowing.
     pub may_have_successor: bool,
 }
 
-/// What comes after an exit.
+/// The action to take after a pipeline has ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Next {
-    /// It starts again under the next attempt, after [`backoff`].
+    /// Restart the flow as a new attempt, after [`backoff`].
     Retry(Reason),
-    /// It rests under this grant: somebody else has the sink, or the feed is over.
+    /// Do not restart under this grant, because another holder has claimed the sink or the feed has ended.
     Rest(Reason),
-    /// It rests, too. If [`SUCCESSOR_IS_HEARD_OF`] passes without one, the store has gone back: [`regressed`].
+    /// Do not restart yet. If no successor appears within [`SUCCESSOR_IS_HEARD_OF`], the store has lost data; see
+    /// [`regressed`].
     AwaitSuccessor {
         /// The token that the sink holds.
         stored: Token,
     },
-    /// The store has gone back: [`regressed`]. It rests until a person restarts it.
+    /// The store has lost data; see [`regressed`]. The flow is parked until an operator restarts it.
     Regressed {
         /// The token that the sink holds.
         stored: Token,
     },
-    /// The holder writes that the flow is complete.
+    /// Record in the store that the flow is complete.
     Complete,
-    /// It goes on when the session is renewed.
+    /// Restart the flow when the session is renewed.
     AwaitSession(Reason),
-    /// It is over, as ordered, perhaps with an error on the way.
+    /// The flow has stopped as requested, possibly with an error.
     Over(Option<Reason>),
 }
 
-/// Decides what comes after an exit.
+/// Decides what to do after a pipeline has ended.
 pub fn after(exit: Exit, of: &Circumstances) -> Next {
     let ours = of.token;
     match exit {
-        // Nobody has claimed above us: it is the sink that has forgotten. The next claim tells what it knows.
+        // The sink's token is not above ours, so this is not a takeover: the sink has lost data. The next claim reads
+        // its current state.
         Exit::Fenced { by } if by <= ours => Next::Retry(went_back(by, ours)),
         Exit::Fenced { by } => Next::Rest(fenced(by, ours)),
-        // An owner that the same history of the store may have issued after ours.
+        // The stored token may belong to a legitimate successor: it has the same lineage and a later epoch.
         Exit::Regressed { stored }
             if of.may_have_successor && stored.lineage == ours.lineage && stored.epoch > ours.epoch =>
         {
@@ -110,20 +114,20 @@ pub fn after(exit: Exit, of: &Circumstances) -> Next {
         Exit::Regressed { stored } => Next::Regressed { stored },
         Exit::Finished => Next::Complete,
         Exit::Failed(reason) if of.told => Next::Over(Some(reason)),
-        // It noticed before the node did.
+        // The pipeline noticed the unconfirmed session before the node did.
         Exit::Failed(reason) if reason.code == Code::LeaseDoubtful => Next::AwaitSession(reason),
         Exit::Failed(reason) if matches!(reason.code, Code::SourceEnded | Code::Incomplete) => Next::Rest(reason),
         Exit::Failed(reason) => Next::Retry(reason),
         Exit::Stopped | Exit::OrphanEnded if !of.told && of.live => {
-            Next::Retry(Reason::new(Code::SourceClosed, "the pipeline ended although nobody had told it to"))
+            Next::Retry(Reason::new(Code::SourceClosed, "the pipeline stopped unexpectedly, without being asked to"))
         }
         Exit::Stopped | Exit::OrphanEnded => Next::Over(None),
     }
 }
 
-/// How soon a source whose answer has ended as it should is asked again, within the same attempt. Load balancers end
-/// streams, so that is no failure; but a short answer is one if the next request would be the same, and nobody has
-/// named a pause. `retry` is the upstream's.
+/// Returns the delay before the next HTTP request of the same attempt, after a response has ended normally. Load
+/// balancers end streams, so that alone is not a failure. Returns `None`, meaning a failure, if the response was short,
+/// the next request would be identical, and no delay was specified. `retry` is the delay that the upstream requested.
 pub fn next_request(flow: &Document, retry: Duration, went_on: bool, lasted: Duration) -> Option<Duration> {
     match flow.source.http.as_ref()?.every {
         Some(every) => Some(every.0.max(retry)),
@@ -132,8 +136,8 @@ pub fn next_request(flow: &Document, retry: Duration, went_on: bool, lasted: Dur
     }
 }
 
-/// True if an attempt got its feed further, so that the next one starts without the backoff of earlier failures. Without
-/// positions, a few rows may be an error message, and a short connection may repeat the same snapshot each time.
+/// True if an attempt made progress, so that the backoff from earlier failures is reset. Without positions, a few rows
+/// or a short connection do not count: the rows may be an error message, or the same snapshot sent on every connection.
 pub fn made_progress(flow: &Document, position_moved: bool, stored: u64, lasted: Duration) -> bool {
     match flow.codec.position() {
         Some(_) => position_moved,
@@ -141,31 +145,32 @@ pub fn made_progress(flow: &Document, position_moved: bool, stored: u64, lasted:
     }
 }
 
-/// Exponential backoff with full jitter: anything from zero to the doubled span, so that a
-/// thousand flows that lost the same upstream do not come back in step.
+/// Exponential backoff with full jitter. The delay is random between zero and the doubled bound, so that a thousand
+/// flows that lost the same upstream do not all reconnect at once.
 pub fn backoff(failures: u32, dice: &mut Dice) -> Duration {
     dice.jitter(backoff_span(failures))
 }
 
-/// The span that the nth failure in a row (counted from 1) draws its delay from.
+/// Returns the upper bound of the delay after the nth consecutive failure, counted from 1.
 pub fn backoff_span(failures: u32) -> Duration {
     let doublings = failures.saturating_sub(1).min(16);
     BACKOFF_FIRST.saturating_mul(1 << doublings).min(BACKOFF_MAX)
 }
 
-/// How long until a fence or a commit that failed is tried again: between half and all of a span that doubles. A person
-/// waits for these, and what ten thousand flows wait for must not be asked by all of them at once.
+/// Returns the delay before retrying a failed fence operation or commit: between half and all of a bound that doubles.
+/// It is short because a user is waiting, and jittered so that ten thousand flows do not retry at once.
 pub fn ask_again_in(before: u32, dice: &mut Dice) -> Duration {
     let span = ASK_AGAIN_FIRST.saturating_mul(1 << before.min(8)).min(ASK_AGAIN_MAX);
     span / 2 + dice.jitter(span / 2)
 }
 
-/// Another owner has the sink.
+/// Returns the reason for a flow whose sink has been claimed by another holder.
 pub fn fenced(by: Token, ours: Token) -> Reason {
-    Reason::new(Code::Fenced, format!("the sink holds token {by}, ours was {ours}"))
+    Reason::new(Code::Fenced, format!("the sink holds fencing token {by}, and this node's was {ours}"))
 }
 
-/// A node in doubt has looked at the fence, and found another owner's token.
+/// Returns the reason for a flow whose node, while its session was unconfirmed, found another holder's token in the
+/// fence.
 pub fn taken_over(by: Token, ours: Token) -> Reason {
     Reason::new(Code::Fenced, format!("{}: another node has taken over", fenced(by, ours).detail))
 }
@@ -174,19 +179,21 @@ fn went_back(by: Token, ours: Token) -> Reason {
     Reason::new(
         Code::SinkRefuses,
         format!(
-            "the sink refuses token {ours} and holds {by}, which is not above it: it has gone back in time (a failover that lost \
-             its last commits, or a restore); the flow goes on from what the sink knows now"
+            "the sink refuses fencing token {ours} although it holds {by}, which is not higher: it has gone \
+             back in time (a database failover that lost its last commits, or a restore); the flow resumes \
+             from the position that the sink has now"
         ),
     )
 }
 
-/// The sink knows more than the coordination store has ever said.
+/// Returns the reason for a flow whose sink holds a fencing token that the store never issued.
 pub fn regressed(stored: Token, ours: Token) -> Reason {
     Reason::new(
         Code::CoordStoreRegressed,
         format!(
-            "the sink holds token {stored}{}, and {ours} is the latest that the coordination store issued here: the store has \
-             gone back in time or another cluster runs this flow into the same sink; the flow is parked",
+            "the sink holds fencing token {stored}{}, but the latest that the store issued to this node is \
+             {ours}: either the store has gone back in time, or another cluster runs this flow into the same \
+             sink; the flow is parked until you restart it",
             if stored == ours { " of another holder" } else { "" }
         ),
     )

@@ -1,4 +1,4 @@
-//! Signs that a flow receives messages and stores nothing useful of them.
+//! Symptoms of a flow that receives messages but stores nothing useful from them.
 
 use std::time::Duration;
 
@@ -6,40 +6,42 @@ use super::{Reason, reason::Code, vitals::TOLD_AFTER};
 
 /// This many records at the start of a feed may be a greeting or an error rather than data.
 pub const GREETING_RECORDS: u64 = 3;
-/// After this many such messages a flow shows its notice at once, if it has had no good record.
+/// A flow that has had no good record shows its notice immediately after this many bad messages.
 const MANY: u64 = 100;
-/// A flow that has had good records needs this many bad ones in a row. Feeds mix in a few status messages.
+/// A flow that has had good records shows a notice only after this many consecutive bad ones, because feeds mix in a
+/// few status messages.
 const SEVERAL: u64 = 10;
 
-/// What is wrong with a message.
+/// The kind of problem with a message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SymptomKind {
-    /// It was stored, but it has no position.
+    /// The record was stored, but has no position.
     NoPosition,
-    /// It was stored, but every field that a column takes was `null` or missing.
+    /// The record was stored, but every field that maps to a column was `null` or missing.
     NullRow,
-    /// It has no array where `each` points.
+    /// The message has no array at the codec's `each` pointer.
     NoArray,
-    /// `where` filtered it out.
+    /// The record was filtered out by `where`.
     Filtered,
 }
 
-/// The messages since the last good record.
+/// A summary of the bad messages since the last good record.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Symptom {
-    /// What is wrong with them.
+    /// The problem with the messages.
     pub kind: SymptomKind,
-    /// How many there were.
+    /// The number of such messages.
     pub count: u64,
-    /// The start of a recent one.
+    /// The start of a recent such message.
     pub sample: String,
     /// Whether the flow had a good record before them.
     pub follows_good_records: bool,
 }
 
 impl Symptom {
-    /// The notice for a symptom that has `lasted` so long, if it is due. A polled API answers each request with data or
-    /// with an error, whereas a stream may send only heartbeats for hours.
+    /// Returns the notice for this symptom if one is due after it has `lasted` this long. The rules differ for a polled
+    /// API, which responds to each request with data or an error, and for a stream, which may send only heartbeats for
+    /// hours.
     pub fn notice(&self, lasted: Duration, is_polled: bool) -> Option<Reason> {
         let Symptom { kind, count, sample, follows_good_records } = self;
         let (is_long, is_many) = (lasted >= TOLD_AFTER, *count >= MANY);
@@ -58,7 +60,7 @@ impl Symptom {
             }
             SymptomKind::NullRow => "records have no value for any column; check the columns' pointers",
             SymptomKind::NoArray => "messages have no array at the codec's `each`, so nothing is stored",
-            SymptomKind::Filtered => "`where` has left out every record so far; check its pointers and values",
+            SymptomKind::Filtered => "`where` has filtered out every record so far; check its pointers and values",
         };
         is_due.then(|| Reason::new(Code::Notice, format!("{what}; the upstream sent: {sample}")))
     }

@@ -1,47 +1,48 @@
-//! What is notable about a flow that runs: whether rows are stored, and if not, who is waited for.
+//! Diagnoses a running flow: whether it is storing rows and, if not, whether the sink or the feed is the cause.
 
 use std::time::Duration;
 
 use super::{Reason, reason::Code, symptom::Symptom};
 
-/// A flow whose sink, or whose feed, has brought nothing forward for so long says why.
+/// A flow reports a reason once its sink or its feed has made no progress for this long.
 pub const TOLD_AFTER: Duration = Duration::from_secs(10);
 
-/// What the holder sees of a flow whose source is open. Spans are counted up to now.
+/// The holder's observations of a flow whose source is open. All durations are measured up to now.
 #[derive(Clone, Debug, Default)]
 pub struct Vitals {
-    /// How long nothing has come.
+    /// The time since the last record arrived.
     pub silent: Duration,
-    /// When that is too long, if somebody said so.
+    /// The flow's `freshness` threshold, if it has one.
     pub freshness: Option<Duration>,
-    /// After how much silence the connection is made anew, if ever.
+    /// The idle time after which the connection is reopened, if any.
     pub reconnects_after: Option<Duration>,
-    /// How long the batch under way has been with the sink.
+    /// How long the current write to the sink has been in flight.
     pub writing: Option<Duration>,
     /// How long the feed has waited for a slow sink.
     pub slow: Option<Duration>,
-    /// How long, up to the last thing that came, no record was above the highest position.
+    /// How long the feed has sent no record above the highest position, measured up to the last record received.
     pub repeating: Option<Duration>,
-    /// Those records are below a position that their own connection had passed.
+    /// Whether those repeated records are below a position already seen on the same connection.
     pub went_back: bool,
-    /// Records were stored whose position was not above every earlier one.
+    /// Whether records were stored whose position was not above every earlier one.
     pub is_out_of_order: bool,
-    /// How long what comes has been the beginning of one record.
+    /// How long the feed has been sending a single record without its terminator.
     pub unended: Option<Duration>,
-    /// What has been wrong with the messages since the last good record, and for how long.
+    /// The problem with the messages since the last good record, and how long it has lasted.
     pub symptom: Option<(Symptom, Duration)>,
-    /// The source is an API that is polled.
+    /// Whether the source is a polled API.
     pub is_polled: bool,
-    /// What is known to keep its rows out of the sink.
+    /// A known cause that prevents the flow's rows from reaching the sink.
     pub blocked: Option<Reason>,
-    /// What the sink says of itself.
+    /// A status reported by the sink.
     pub remark: Option<Reason>,
     /// A column that was empty in every record so far.
     pub empty_column: Option<String>,
 }
 
 impl Vitals {
-    /// Why nothing is stored, or is stored slowly. The sink comes first: a feed is not read while it waits.
+    /// Returns why nothing is being stored, or why storing is slow. Problems of the sink take precedence, because the
+    /// feed is not read while the sink is blocked.
     pub fn trouble(&self) -> Option<Reason> {
         if self.blocked.is_some() {
             return self.blocked.clone();
@@ -49,41 +50,45 @@ impl Vitals {
         let long = |span: Option<Duration>| span.filter(|span| *span >= TOLD_AFTER).map(|span| span.as_secs());
         let because = || self.remark.as_ref().map_or(String::new(), |remark| format!(": {}", remark.detail));
         if let Some(seconds) = long(self.writing) {
-            let detail = format!("the sink has worked on one batch for {seconds} s{}", because());
-            // A receiver of POSTs is tried again within one write.
+            let detail = format!("the sink has been writing one batch for {seconds} s{}", because());
+            // An `http` sink retries inside a single write, so report its underlying error if it has one.
             let failure = self.remark.clone().filter(|remark| {
                 matches!(remark.code, Code::SinkUnreachable | Code::SinkRefuses | Code::SecretMissing)
             });
             return failure.or(Some(Reason::new(Code::SinkSlow, detail)));
         }
         if let Some(seconds) = long(self.slow) {
-            let detail = format!("the sink has been slower than the feed for {seconds} s; the feed waits{}", because());
+            let detail =
+                format!("the sink has been slower than the feed for {seconds} s, so reading is throttled{}", because());
             return Some(Reason::new(Code::SinkSlow, detail));
         }
         if let Some(seconds) = long(self.repeating).filter(|_| self.went_back) {
             let detail = format!(
-                "the feed's positions went back {seconds} s ago, so the stored position no longer moves and new records are \
-                 rejected; name the `session` in the codec's position, or run `tenure flow restart --from-start`"
+                "the feed's positions went back {seconds} s ago, so the stored position no longer advances \
+                 and new records are rejected; set `session` in the codec's position, or run `tenure flow \
+                 restart --from-start`"
             );
             return Some(Reason::new(Code::CountsAnew, detail));
         }
         if let Some(seconds) = long(self.repeating) {
             let detail = format!(
-                "all that came for {seconds} s is at or below the settled position and was dropped; if the feed counts anew, \
-                 `tenure flow restart --from-start` takes it from its beginning"
+                "every record in the last {seconds} s was at or below the committed position and was dropped \
+                 as a repeat; if the feed has restarted its numbering, run `tenure flow restart --from-start` \
+                 to read it from the beginning"
             );
             return Some(Reason::new(Code::RepeatsOnly, detail));
         }
         if let Some(seconds) = long(self.unended) {
             let detail = format!(
-                "for {seconds} s there is one record that does not end; records end with a line break, or with their message"
+                "the current record has been incomplete for {seconds} s; a record must end with a line break \
+                 or with its message"
             );
             return Some(Reason::new(Code::Quiet, detail));
         }
         let expected = self.freshness.filter(|expected| self.silent >= *expected)?;
-        let then = self
-            .reconnects_after
-            .map_or(String::new(), |after| format!("; after {} s it is made anew", after.as_secs_f64()));
+        let then = self.reconnects_after.map_or(String::new(), |after| {
+            format!("; it is reopened after {} s without a record", after.as_secs_f64())
+        });
         let sent = self.symptom.as_ref().map_or(String::new(), |(it, _)| format!("; the upstream sent: {}", it.sample));
         let detail = format!(
             "no record for {} s (expected within {} s); the connection is open{then}{sent}",
@@ -93,7 +98,7 @@ impl Vitals {
         Some(Reason::new(Code::Quiet, detail))
     }
 
-    /// True if the notice is that the upstream's messages are of no use.
+    /// True if the flow's notice is about unusable messages from the upstream.
     pub fn has_symptom(&self) -> bool {
         self.symptom_notice().is_some()
     }
@@ -102,17 +107,16 @@ impl Vitals {
         self.symptom.as_ref().and_then(|(symptom, lasted)| symptom.notice(*lasted, self.is_polled))
     }
 
-    /// What a person should know though rows are stored.
+    /// Returns a notice for the user about a flow that is otherwise working.
     pub fn notice(&self) -> Option<Reason> {
         let order = || {
-            let detail = "records arrived late or shared a position, and were stored; a reconnect can miss such records, so \
-                          use a position that differs for each record and rises, if the feed has one";
+            let detail = "records arrived late or shared a position, and were stored; a reconnect can miss such records, \
+                so use a position that differs for each record and always increases, if the feed has one";
             self.is_out_of_order.then(|| Reason::new(Code::Notice, detail))
         };
         let column = || {
             let column = self.empty_column.as_ref()?;
-            let detail =
-                format!("column {column} was empty in every record so far; is its place in the records right?");
+            let detail = format!("column {column} was empty in every record so far; check its JSON pointer");
             Some(Reason::new(Code::Notice, detail))
         };
         let remark = self.remark.clone().filter(|remark| remark.code == Code::Notice);
@@ -141,7 +145,10 @@ mod tests {
         assert_eq!(code(&Vitals { went_back: true, ..repeats.clone() }), Some(Code::CountsAnew));
         assert_eq!(code(&Vitals { unended: seconds(10), ..Vitals::default() }), Some(Code::Quiet));
         let hangs = Vitals { writing: seconds(12), remark: Some(Reason::new(Code::SinkSlow, "busy")), ..repeats };
-        assert_eq!(hangs.trouble().unwrap().to_string(), "sink_slow: the sink has worked on one batch for 12 s: busy");
+        assert_eq!(
+            hangs.trouble().unwrap().to_string(),
+            "sink_slow: the sink has been writing one batch for 12 s: busy"
+        );
         assert_eq!(code(&Vitals { writing: seconds(9), slow: seconds(9), ..Vitals::default() }), None);
     }
 

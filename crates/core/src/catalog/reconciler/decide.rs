@@ -1,4 +1,5 @@
-//! What a catalog's next commit is: new flows first, then flows from other catalogs, then changes, then removals.
+//! Decides a catalog's next commit. The order of priority is new flows, flows handed over from other catalogs, changes,
+//! and removals.
 
 use serde::Serialize;
 
@@ -15,18 +16,18 @@ use crate::{
     id::FlowId,
 };
 
-/// A commit has so many flows at most, and takes no further one once it has so many bytes. With the largest record
-/// behind that it still fits into a transaction.
+/// Maximum number of flows in one commit. A commit also takes no more flows once it has reached `BYTES_MAX` bytes, so
+/// that it still fits into a transaction even if its last record has the maximum size.
 const FLOWS_MAX: usize = 64;
 const BYTES_MAX: usize = 256 * 1024;
 
 impl Reader {
-    /// None if nothing is to be written now.
+    /// Returns the next commit, or `None` if there is nothing to write now.
     pub(super) fn decide(&mut self, case: CatalogCase<'_>) -> Option<CatalogCommit> {
         if case.catalog.value.forget {
             return Some(self.wind_up(case));
         }
-        // What an earlier read asked for may be untrue by now.
+        // The latest read failed, so the changes from an earlier read may be out of date.
         if !self.is_current() {
             return None;
         }
@@ -52,7 +53,7 @@ impl Reader {
         CatalogCommit { office: self.office, owner: self.owner.clone(), put, remove, sync }
     }
 
-    /// Removes the flows of a catalog that a person has removed with them, and then the catalog.
+    /// Handles a catalog that the user removed together with its flows: removes the flows, and then the catalog.
     fn wind_up(&self, CatalogCase { known, sync, .. }: CatalogCase<'_>) -> CatalogCommit {
         let left = known.state.flows.iter().filter(|(_, flow)| is_kept_by(&flow.value, &self.owner));
         let remove = removable(known.state, left.map(|(id, _)| id));
@@ -64,7 +65,7 @@ impl Reader {
         let mut there = Vec::new();
         let absent = self.survey.new.values().filter(|document| match state.flows.get(&document.id) {
             Some(flow) => {
-                // One that is being removed is created when it is gone.
+                // A flow that is being removed stays on the list, and is created again once it is gone.
                 there.extend((!flow.value.forget).then(|| document.id.clone()));
                 false
             }
@@ -88,11 +89,11 @@ impl Reader {
         writable(state, due)
     }
 
-    /// What is written of a changed row now, if anything.
+    /// Returns the document to write now for a changed row, or `None` if the change has to wait.
     fn due<'a>(&self, case: CatalogCase<'a>, wave: Option<&Wave>, new: &'a Document) -> Option<&'a Document> {
         let flow = &case.known.state.flows[&new.id].value;
         if !is_kept_by(flow, &self.owner) {
-            // It is adopted as it is, and changed like any other afterwards.
+            // Adopt the flow unchanged first. The change is then applied like any other.
             return Some(&flow.document);
         }
         let is_due = !interrupts(&flow.document, new)
@@ -103,7 +104,8 @@ impl Reader {
 
     fn shift_hours(&mut self, CatalogCase { now, catalog, .. }: CatalogCase<'_>, sync: &mut CatalogSync) {
         if sync.removed.is_empty() || now.since(self.hour_at) >= HOUR {
-            // What is held waits for a person, and not for earlier removals to be forgotten.
+            // Do not age out earlier removals while removals are held. Held removals must wait for approval, not for
+            // the 24-hour window to pass.
             if self.removals.held(sync, catalog.value.document.removals).is_none() {
                 removals::shift(&mut sync.removed);
             }
@@ -112,12 +114,13 @@ impl Reader {
     }
 }
 
-/// The first of these documents, as many as fit into a commit. A record may keep its former document, too.
+/// Returns as many of the documents as fit into one commit. The size includes the existing record, because a record may
+/// keep its previous document.
 fn writable<'a>(state: &ClusterState, documents: impl Iterator<Item = &'a Document>) -> Vec<Document> {
     fitting(documents, |document| bytes(document) + record_bytes(state, &document.id))
 }
 
-/// The first of these flows, as many as can be marked for removal in a commit.
+/// Returns as many of the flows as can be marked for removal in one commit.
 fn removable<'a>(state: &ClusterState, flows: impl Iterator<Item = &'a FlowId>) -> Vec<FlowId> {
     fitting(flows, |id| record_bytes(state, id))
 }

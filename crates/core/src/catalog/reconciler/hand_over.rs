@@ -1,11 +1,11 @@
-//! A row that moves from one catalog to another keeps its flow. The new catalog writes itself into the flow's record as
-//! the owner, and the former one does not remove the flow in the meantime.
+//! Hands flows over between catalogs. A row that moves to another catalog keeps its flow. The new catalog records
+//! itself as the flow's owner, and the previous one does not remove the flow in the meantime.
 
 use super::{CatalogCase, reader::Reader};
 use crate::{catalog::survey::is_kept_by, flow::Document, id::FlowId};
 
 impl Reader {
-    /// Brings the missing and the claimed flows up to date with their owners, and with what the other catalogs list.
+    /// Updates the sets of missing and claimed flows from the flows' current owners and the other catalogs' lists.
     pub(super) fn track_owners(&mut self, CatalogCase { known, others, .. }: CatalogCase<'_>) {
         let state = known.state;
         self.survey.accept_handed_over(&self.owner, state);
@@ -14,7 +14,7 @@ impl Reader {
         self.removals.mark_claimed(|id| others.values().any(|other| claims(other, id)));
     }
 
-    /// The stored documents of the flows that this catalog lists and their owners have released.
+    /// Returns the stored documents of the flows that this catalog lists and that their current owners have released.
     pub(super) fn released<'a>(&'a self, case: CatalogCase<'a>) -> impl Iterator<Item = &'a Document> {
         let CatalogCase { known, others, .. } = case;
         self.survey.claimed.iter().filter(|(_, document)| document.is_some()).filter_map(move |(id, _)| {
@@ -26,7 +26,8 @@ impl Reader {
     }
 }
 
-/// True while another catalog's first read is under way, which may claim any missing flow. Reads have a timeout.
+/// True while another catalog's first read is in progress, because that catalog may turn out to list any missing flow.
+/// Reads have a timeout, so this does not last indefinitely.
 pub(super) fn are_claims_unknown(CatalogCase { others, .. }: CatalogCase<'_>) -> bool {
     others.values().any(Reader::is_in_first_read)
 }

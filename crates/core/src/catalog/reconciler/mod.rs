@@ -1,8 +1,8 @@
-//! The machine that reads catalogs and makes their flows follow. One runs on each server, and acts while that server
-//! has the coordinator's office.
+//! The state machine that reads catalogs and keeps their flows in sync. It runs on every server, but acts only while
+//! that server is the coordinator.
 //!
-//! A catalog has one commit under way at a time, and the next is decided when the cluster state has reached it. So
-//! there is no list of pending writes to lose: what a successor needs is in [`CatalogSync`].
+//! A catalog has at most one commit in flight, and the next is decided once the cluster state includes it. There is
+//! therefore no queue of pending writes that could be lost. Everything that a successor needs is in [`CatalogSync`].
 
 mod decide;
 mod hand_over;
@@ -21,74 +21,75 @@ use crate::{
     moment::Moment,
 };
 
-/// What a server knows at a step.
+/// The server's view of the cluster at one step.
 #[derive(Clone, Copy)]
 pub struct Knowledge<'a> {
     /// The store's records.
     pub state: &'a ClusterState,
-    /// As of when.
+    /// The store revision that `state` reflects.
     pub at: Revision,
     /// The server's own session.
     pub session: Option<SessionId>,
-    /// How flows are doing, by their holders' word.
+    /// Returns the activity of a flow, as reported by its holder.
     pub activity: &'a dyn Fn(&FlowId) -> Activity,
 }
 
-/// Ties an answer to the reader that asked. A catalog gets another reader when it is changed, and with each office.
+/// Identifies the reader that an input belongs to. A catalog gets a new reader whenever it is changed and whenever a
+/// new coordinator is elected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReaderId(u64);
 
-/// What the machine is told.
+/// An input to the reconciler.
 #[derive(Debug)]
 pub enum Input {
     /// Time has passed, or the cluster state has changed.
     Tick,
-    /// A read has ended: with all rows, or with why not.
+    /// A read has finished, with all rows or with an error.
     Read(ReaderId, Result<Listing, String>),
-    /// A commit has ended.
+    /// A commit has finished.
     Answer(ReaderId, BatchResult),
-    /// A commit was not made, because one of its flows cannot be changed now.
+    /// A commit was not attempted, because one of its flows cannot be changed now.
     Unwritable(ReaderId, BadRow),
 }
 
-/// What the machine asks of the world.
+/// An action that the reconciler requests from the runtime.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Effect {
-    /// Read the whole list, and answer with [`Input::Read`].
+    /// Read the complete list, and respond with [`Input::Read`].
     Read(ReaderId, Arc<Catalog>),
-    /// Commit, and answer with [`Input::Answer`] or [`Input::Unwritable`].
+    /// Make the commit, and respond with [`Input::Answer`] or [`Input::Unwritable`].
     Commit(ReaderId, CatalogCommit),
-    /// Tell all servers.
+    /// Send the catalog's status to all servers.
     Tell(CatalogStatus),
 }
 
-/// Changes that happen together. They stand on the office, and on the records of the catalog and of these flows being as
-/// the cluster state showed them at this step.
+/// Changes that are committed atomically. The commit succeeds only if this server is still the coordinator, and if the
+/// records of the catalog and of these flows are unchanged since this step.
 #[derive(Clone, PartialEq, Debug)]
 pub struct CatalogCommit {
-    /// Who may write.
+    /// The coordinator leadership that guards the commit.
     pub office: Office,
-    /// For which catalog.
+    /// The catalog that makes the commit.
     pub owner: Owner,
     /// Flows to create or replace.
     pub put: Vec<Document>,
     /// Flows to remove.
     pub remove: Vec<FlowId>,
-    /// What the catalog remembers afterwards; none if it is removed itself.
+    /// The catalog's sync record after the commit, or `None` if the catalog itself is removed.
     pub sync: Option<CatalogSync>,
 }
 
-/// See the module's head.
+/// The state machine that keeps flows in sync with their catalogs. See the module documentation.
 #[derive(Debug)]
 pub struct Reconciler {
     me: NodeName,
     readers: BTreeMap<CatalogName, Reader>,
     begun: u64,
-    /// When the cluster's keys were last changed.
+    /// The revision at which the cluster's sealing keys last changed.
     keys: Option<Revision>,
 }
 
-/// One catalog at one step.
+/// The context for one step of one catalog's reader.
 #[derive(Clone, Copy)]
 struct CatalogCase<'a> {
     now: Moment,
@@ -100,12 +101,12 @@ struct CatalogCase<'a> {
 }
 
 impl Reconciler {
-    /// Of the server with that name.
+    /// Creates the reconciler for the server named `me`.
     pub fn new(me: NodeName) -> Reconciler {
         Reconciler { me, readers: BTreeMap::new(), begun: 0, keys: None }
     }
 
-    /// Takes in one input, and says what to do. It wants a tick about twice a second.
+    /// Processes one input and returns the effects to perform. Expects a tick about twice a second.
     pub fn step(&mut self, now: Moment, known: Knowledge<'_>, input: Input) -> Vec<Effect> {
         self.hear(now, input);
         let elected = known.state.office.as_ref().zip(known.session);
@@ -115,7 +116,7 @@ impl Reconciler {
         };
         let keys = known.state.sealing.as_ref().map(|keys| keys.modified);
         if std::mem::replace(&mut self.keys, keys).is_some_and(|former| Some(former) != keys) {
-            // What they have yet to write is sealed with a former key.
+            // Start over, because the readers' unwritten documents are sealed with the previous key.
             self.readers.clear();
         }
         let catalogs = &known.state.catalogs;
@@ -131,7 +132,7 @@ impl Reconciler {
         }
         let mut effects = Vec::new();
         for (name, catalog, sync) in synced() {
-            // The reader is taken out for its step, so that it can see the others.
+            // Remove the reader from the map during its step, so that it can borrow the other readers.
             let Some(mut reader) = self.readers.remove(name) else { continue };
             reader.step(CatalogCase { now, known, catalog, sync: &sync.value, others: &self.readers }, &mut effects);
             self.readers.insert(name.clone(), reader);
@@ -139,7 +140,7 @@ impl Reconciler {
         effects
     }
 
-    /// The revision at which it has more to do, if it waits for one.
+    /// Returns the store revision that the reconciler is waiting to see before it continues, if any.
     pub fn awaits(&self) -> Option<Revision> {
         self.readers.values().filter_map(Reader::awaits).min()
     }

@@ -1,4 +1,5 @@
-//! One catalog under one office: when it is read, which read counts, and what is told of it.
+//! The reader of one catalog during one coordinator term. It schedules reads, decides whether to accept each, and
+//! reports the catalog's status.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -15,11 +16,11 @@ use crate::{
     release::unread_catalog,
 };
 
-/// The pause after a commit that did not happen, or perhaps not.
+/// Delay before retrying after a commit that failed or whose outcome is unknown.
 const RETRY: Duration = Duration::from_millis(500);
-/// The status is told so often, and after each read.
+/// Interval between status reports. The status is also reported after each read.
 const TELL_EVERY: Duration = Duration::from_secs(1);
-/// A read that failed is repeated after this at the latest, however long `every` is.
+/// Maximum delay before a failed read is retried, however long the catalog's `every` is.
 const READ_AGAIN: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
@@ -28,25 +29,26 @@ pub(super) struct Reader {
     pub(super) office: Office,
     pub(super) generation: Revision,
     pub(super) owner: Owner,
-    /// What is left to do of the last read that counted.
+    /// The work that remains from the last accepted read.
     pub(super) survey: Survey,
     pub(super) removals: Removals,
-    /// When that read ended.
+    /// When the last accepted read finished.
     pub(super) read_at: Option<Moment>,
-    /// Since when this reader has seen the last wave written.
+    /// When this reader first saw the current wave completely written.
     pub(super) wave_at: Option<Moment>,
-    /// The same for each parked wave, by the revision at which it was decided.
+    /// When this reader first saw each parked wave written, keyed by the revision at which the wave was planned.
     pub(super) parked_at: BTreeMap<Revision, Moment>,
-    /// When the present hour of removals began.
+    /// When the current hourly bucket of the removal count began.
     pub(super) hour_at: Moment,
-    /// The catalog is being removed with its flows, and is not read.
+    /// Whether the catalog is being removed together with its flows. It is then no longer read.
     is_winding_up: bool,
     reading: Reading,
     writing: Writing,
-    /// The number of reads that people had asked for when the last one began, and when the last that has ended did.
+    /// The value of the read request counter when the latest read began. `answered` is its value for the latest
+    /// finished read.
     asked: u64,
     answered: Option<u64>,
-    /// When the last read ended, and why it did not count.
+    /// When the last read finished. `error` says why it was not accepted, if it was not.
     ended_at: Moment,
     pub(super) error: Option<String>,
     tell_at: Moment,
@@ -56,7 +58,7 @@ pub(super) struct Reader {
 enum Reading {
     Next(Moment),
     UnderWay,
-    /// It is compared with the flows once no commit is under way.
+    /// The read has finished. Its result is compared with the flows once no commit is in flight.
     Ended(Result<Listing, String>),
 }
 
@@ -64,7 +66,7 @@ enum Reading {
 enum Writing {
     Next(Moment),
     UnderWay,
-    /// The cluster state does not show the commit yet.
+    /// The commit succeeded at this revision, but the cluster state does not include it yet.
     Done(Revision),
 }
 
@@ -96,7 +98,7 @@ impl Reader {
         if let Writing::Done(at) = self.writing { Some(at) } else { None }
     }
 
-    /// True if the last read counted.
+    /// True if the last read was accepted.
     pub(super) fn is_current(&self) -> bool {
         self.read_at.is_some() && self.error.is_none()
     }
@@ -110,7 +112,7 @@ impl Reader {
             Input::Tick => (),
             Input::Read(_, read) => self.reading = Reading::Ended(read),
             Input::Answer(_, BatchResult::Done(at)) => self.writing = Writing::Done(at),
-            // The guards make it harmless to decide the same again.
+            // The commit's guards make it safe to retry the same changes.
             Input::Answer(..) => self.writing = Writing::Next(now.after(RETRY)),
             Input::Unwritable(_, row) => {
                 self.set_aside(row);
@@ -127,7 +129,8 @@ impl Reader {
         if let Writing::Next(at) = self.writing {
             self.take_read(case);
             self.track_owners(case);
-            // An older node would drop the owner of a flow that it writes, and cannot open a secret.
+            // Do not write while an older node is in the cluster. It would drop the owner of any flow that it rewrites,
+            // and cannot decrypt sealed secrets.
             let may_write = at <= now && unread_catalog(&catalog.value.document, known.state.versions()).is_none();
             if may_write && let Some(commit) = self.decide(case) {
                 self.writing = Writing::UnderWay;
@@ -135,7 +138,8 @@ impl Reader {
             }
         }
         let is_asked = sync.asked != self.asked && now.since(self.ended_at) >= EVERY_MIN.0;
-        // Reading a long list again would hold up the creation of its flows, and have it in memory twice.
+        // Do not read while flows are being created. Reading a long list again would delay them and hold two copies in
+        // memory.
         let is_creating = !self.survey.new.is_empty() && !matches!(self.writing, Writing::Next(_));
         if !catalog.value.forget && !is_creating && matches!(self.reading, Reading::Next(at) if at <= now || is_asked) {
             (self.reading, self.asked) = (Reading::UnderWay, sync.asked);

@@ -1,7 +1,7 @@
-//! Which wave of changes comes next, and which changes the failed waves hold.
+//! Plans the next wave of changes, and determines which changes are held back by failed waves.
 //!
-//! A failed wave stays the current one until a change to other fields is waiting. Then it is parked, and keeps holding
-//! the changes to its own fields until its flows run again, they are gone, or a person approves.
+//! A failed wave stays the current one until a change to other fields is waiting. It is then parked, and keeps holding
+//! back changes to its own fields until its flows run again, they are removed, or an operator approves.
 
 use super::{CatalogCase, reader::Reader};
 use crate::{
@@ -15,11 +15,12 @@ use crate::{
     release::Release,
 };
 
-/// A node of an earlier release drops the parked waves when it writes the catalog's sync record.
+/// The first release that supports parked waves. A node of an earlier release drops them when it writes the catalog's
+/// sync record.
 const PARKING_SINCE: Release = Release(0, 3, 0);
 
 impl Reader {
-    /// Drops the parked waves that no longer fail, and replaces the current wave once it has been judged.
+    /// Drops the parked waves that are no longer failing, and replaces the current wave once it has been evaluated.
     pub(super) fn next_wave(&mut self, case: CatalogCase<'_>, sync: &mut CatalogSync) {
         let now = case.now;
         sync.parked.retain(|wave| matches!(self.outcome(case, wave), WaveOutcome::Failed(_)));
@@ -49,8 +50,8 @@ impl Reader {
         (sync.wave, self.wave_at) = (next, None);
     }
 
-    /// A wave of the changes that no `failed` wave holds. It is larger than the first only if it continues the changes
-    /// of a wave that has `succeeded`.
+    /// Plans a wave from the changes that no `failed` wave holds back. The wave has the initial size unless it
+    /// continues the changes of a wave that has `succeeded`.
     fn plan_wave(&self, case: CatalogCase<'_>, failed: &[Wave], succeeded: Option<&Wave>) -> Option<Wave> {
         let waiting = || {
             self.survey.interruptions().filter(|(id, fields)| {
@@ -70,7 +71,8 @@ impl Reader {
         })
     }
 
-    /// The waves that have been failing for a while and hold changes, newest first, and how many changes they hold.
+    /// Returns the waves that have been failing for a while and hold back changes, newest first, and the number of
+    /// changes held.
     pub(super) fn failed_waves(&self, case: CatalogCase<'_>) -> (Vec<HeldFlows>, usize) {
         let report = |wave: &Wave, written_at: Option<Moment>, fields: ChangedFields| {
             written_at.filter(|at| case.now.since(*at) >= TOLD_AFTER)?;
@@ -103,7 +105,8 @@ fn can_park(case: CatalogCase<'_>, sync: &CatalogSync) -> bool {
     sync.parked.len() < MAX_PARKED && case.known.state.versions().all(|(_, it)| Release::of(it) >= PARKING_SINCE)
 }
 
-/// True for a flow of the wave that is not written yet. What was decided for one template does not hold for the next.
+/// True if the flow is in the wave and has not been written yet. A wave that was planned before the catalog last
+/// changed no longer applies.
 pub(super) fn has_turn(case: CatalogCase<'_>, wave: &Wave, id: &FlowId) -> bool {
     let is_unwritten = || case.known.state.flows.get(id).is_some_and(|flow| flow.modified <= wave.since);
     wave.since >= case.catalog.modified && wave.flows.binary_search(id).is_ok() && is_unwritten()

@@ -1,4 +1,4 @@
-//! What is wrong with a document, all of it at once.
+//! Validates a flow document and collects all of its problems in one pass.
 
 mod sink;
 mod source;
@@ -11,7 +11,7 @@ use super::{
 use crate::flow::promise::{Fencing, OnLeaseLoss, promise, stops_on_lease_loss};
 
 impl Document {
-    /// Turns the document into a spec, or names everything that is wrong with it.
+    /// Validates the document and turns it into a spec, or returns all of its problems.
     pub fn check(self) -> Result<Spec, Vec<SpecProblem>> {
         let mut wrong = Complaints::default();
         self.check_source(&mut wrong);
@@ -22,7 +22,11 @@ impl Document {
         let promise = promise(&self);
         let on_lease_loss = match (self.supervision.on_lease_loss, promise.fencing) {
             (Some(OnLeaseLoss::RideThrough), Fencing::LeaseOnly) => {
-                wrong.add("supervision.on_lease_loss", "ride_through needs a sink that enforces the fence (a database); this sink is protected by the lease alone, so use stop");
+                wrong.add(
+                    "supervision.on_lease_loss",
+                    "ride_through requires a sink that enforces the fence (a database); this sink is protected \
+                     only by the lease, so use stop",
+                );
                 OnLeaseLoss::Stop
             }
             (Some(chosen), _) => chosen,
@@ -31,7 +35,7 @@ impl Document {
         if wrong.0.is_empty() { Ok(Spec { document: self, on_lease_loss }) } else { Err(wrong.0) }
     }
 
-    /// A spec for reading or raising the flow's fence, and for nothing else. It is not checked, so that a stored
+    /// Creates a spec that may be used only to read or raise the flow's fence. It is not validated, so that a stored
     /// document which breaks a newer limit can still be stopped, replaced and removed.
     pub fn into_fence_spec(self) -> Spec {
         let on_lease_loss = if stops_on_lease_loss(&self) { OnLeaseLoss::Stop } else { OnLeaseLoss::RideThrough };
@@ -52,22 +56,27 @@ impl Document {
                 }
                 c.only.keys().for_each(|place| self.check_place("codec.ndjson.where", place, wrong));
                 if c.only.len() > WHERE_MAX {
-                    wrong.add("codec.ndjson.where", format!("names more than {WHERE_MAX} places"));
+                    wrong.add("codec.ndjson.where", format!("has more than {WHERE_MAX} conditions"));
                 }
                 ("ndjson", c.max_line)
             }
             Codec::Lines(c) => ("lines", c.max_line),
         };
         if max_line.is_some_and(|n| !(1..=64 * 1024 * 1024).contains(&n)) {
-            wrong.add(format!("codec.{name}.max_line"), "must be 1 to 67108864 bytes");
+            wrong.add(format!("codec.{name}.max_line"), "must be between 1 and 67108864 bytes");
         }
     }
 
-    /// A place in a record, or in the message around it.
+    /// Checks a pointer into a record or, with `^`, into the enclosing message.
     fn check_place(&self, path: &str, place: &str, wrong: &mut Complaints) {
         let has_messages = matches!(&self.codec, Codec::Ndjson(Ndjson { each: Some(_), .. }));
         if around(place).is_some() && !has_messages {
-            wrong.add(path, format!("{place:?} is in the message around a record, which takes `each` in codec.ndjson"));
+            wrong.add(
+                path,
+                format!(
+                    "{place:?} points into the message that contains the record, which requires `each` in codec.ndjson"
+                ),
+            );
         } else if matches!(self.codec, Codec::Lines(_)) && place.starts_with('/') {
             let fix = "use the codec ndjson, or \"\" for the whole line";
             wrong.add(path, format!("{place:?} would always be NULL, because the codec lines reads plain text; {fix}"));
@@ -80,14 +89,16 @@ impl Document {
         if let Some(freshness) = self.supervision.freshness
             && freshness.0 < FRESHNESS_MIN
         {
-            let message = format!("{freshness} is too short to be judged; it must be at least {}", Span(FRESHNESS_MIN));
+            let message = format!("{freshness} is too short; it must be at least {}", Span(FRESHNESS_MIN));
             wrong.add("supervision.freshness", message);
         }
         if let Some(reconnect) = self.supervision.reconnect
             && !reconnect.0.is_zero()
             && reconnect.0 < self.supervision.freshness.map_or(FRESHNESS_MIN, |freshness| freshness.0)
         {
-            let message = format!("{reconnect} must be at least as long as freshness; 0s is never");
+            let message = format!(
+                "{reconnect} is too short; it must be at least as long as freshness (and 1s), or 0s to never reconnect"
+            );
             wrong.add("supervision.reconnect", message);
         }
     }
@@ -102,16 +113,16 @@ impl Document {
         {
             wrong.add(
                 "placement.spread",
-                format!("the flow has no label {label:?}; add it under labels, or drop spread"),
+                format!("the flow has no label {label:?}; add it under labels, or remove spread"),
             );
         }
     }
 }
 
-/// Further problems of one document are not named.
+/// Maximum number of problems reported for one document.
 const MAX_PROBLEMS: usize = 100;
 
-/// The problems so far, and how many placeholders were met.
+/// The problems found so far, and the number of placeholders seen.
 #[derive(Default)]
 struct Complaints(Vec<SpecProblem>, usize);
 
@@ -130,7 +141,7 @@ fn check_pointer(path: &str, pointer: &str, wrong: &mut Complaints) {
             format!("{pointer:?} is not a JSON pointer; write one such as /seq, or \"\" for the whole record"),
         );
     } else if pointer.contains('\0') {
-        wrong.add(path, "holds a NUL character, which a database cannot keep");
+        wrong.add(path, "contains a NUL character, which a database cannot store");
     } else if let parts = pointer.matches('/').count()
         && parts > MAX_POINTER_PARTS
     {

@@ -1,4 +1,4 @@
-//! How bytes become records, as a person writes it.
+//! The `codec` section of a flow document.
 
 use std::collections::BTreeMap;
 
@@ -7,18 +7,18 @@ use serde::{Deserialize, Serialize};
 
 use super::{LINE_MAX_DEFAULT, MESSAGE_MAX_DEFAULT, Values};
 
-/// How bytes become records.
+/// The codec, which splits the feed's bytes into records. Set exactly one of `ndjson` and `lines`.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Codec {
-    /// One JSON value per line.
+    /// Each line or WebSocket message is one JSON value. Columns can select its fields with JSON pointers.
     Ndjson(Ndjson),
-    /// One text record per line (UTF-8).
+    /// Each line is one record of plain UTF-8 text. Such records have no fields and no position.
     Lines(Lines),
 }
 
 impl Codec {
-    /// Its word in a document.
+    /// Returns the key that selects this codec in a flow document.
     pub fn kind(&self) -> &'static str {
         match self {
             Codec::Ndjson(_) => "ndjson",
@@ -26,13 +26,13 @@ impl Codec {
         }
     }
 
-    /// The longest record in bytes.
+    /// Returns the maximum size of a record, in bytes.
     pub fn max_record(&self) -> u32 {
         let (Codec::Ndjson(Ndjson { max_line, .. }) | Codec::Lines(Lines { max_line })) = self;
         max_line.unwrap_or(LINE_MAX_DEFAULT)
     }
 
-    /// The longest line or message in bytes. With `each` it holds many records.
+    /// Returns the maximum size of a line or message, in bytes. With `each`, a message contains many records.
     pub fn max_message(&self) -> u32 {
         match self {
             Codec::Ndjson(Ndjson { each: Some(_), .. }) => self.max_record().max(MESSAGE_MAX_DEFAULT),
@@ -40,7 +40,7 @@ impl Codec {
         }
     }
 
-    /// Where its records say the feed's position, if they do.
+    /// Returns the `position` setting, if the codec has one.
     pub fn position(&self) -> Option<&Position> {
         match self {
             Codec::Ndjson(codec) => codec.position.as_ref(),
@@ -53,20 +53,27 @@ impl Codec {
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Ndjson {
-    /// Where the resume position is, if the feed has one.
+    /// The field of each record that holds its position in the feed: a JSON pointer such as `/seq`, or `{ at: /seq,
+    /// order: increasing }`. Tenure stores the position with the data, and sends it as `{position}` when it reconnects.
+    /// A position is a string or a number of at most 4,096 bytes. Default: none, so the flow cannot resume where it
+    /// left off.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub position: Option<Position>,
-    /// A JSON pointer to an array within each message: each of its elements is a record of its own. `""` is the
-    /// message itself. A message that has anything else there is one record; one that has nothing there, none.
-    /// In `where` and in a sink's columns, `^/symbol` is a place in the message around the records.
+    /// A JSON pointer to an array within each message, for example `/items`. Each element of the array is a separate
+    /// record. Use `""` if the message itself is the array. A value there that is not an array is one record, and a
+    /// message with no value there has no records. In `where` and in a sink's columns, a pointer that starts with `^`,
+    /// such as `^/symbol`, refers to the enclosing message. Default: each message is one record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub each: Option<String>,
-    /// Only records with these values are stored, by JSON pointer, such as `{ /type: trade }` or
-    /// `{ /type: [trade, quote] }`. The others are counted, and advance the position. `null` is for a place with nothing in it.
+    /// Stores only the records that have these values, by JSON pointer: `{ /type: trade }`, or `{ /type: [trade, quote]
+    /// }` to accept any of several. A record must meet all conditions, of which there can be at most 64. `null` matches
+    /// a missing or null value. Other records are counted as filtered, and still advance the position. Default: all
+    /// records are stored.
     #[serde(rename = "where", default, skip_serializing_if = "BTreeMap::is_empty")]
     pub only: BTreeMap<String, Values>,
-    /// The longest record in bytes; a longer one is rejected. Default 1 MiB. With `each` it limits an element, and a
-    /// message may have 16 MiB.
+    /// Maximum size of a record, in bytes, from 1 to 67108864 (64 MiB). A longer record is rejected. With `each`, the
+    /// limit applies to each element, and a message may be up to 16 MiB, or `max_line` if that is higher. Default:
+    /// 1048576 (1 MiB).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_line: Option<u32>,
 }
@@ -75,53 +82,58 @@ pub struct Ndjson {
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Lines {
-    /// The longest line in bytes; a longer one is kept aside as a bad record. Default 1 MiB.
+    /// Maximum length of a line, in bytes, from 1 to 67108864 (64 MiB). A longer line is rejected. Default: 1048576 (1
+    /// MiB).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_line: Option<u32>,
 }
 
-/// Where the resume position is: a JSON pointer, or `{ at: POINTER, order: increasing }`. With another
-/// pointer, as with another table, the stored position means nothing any more: the feed begins anew.
+/// The field of each record that holds its position: a JSON pointer, or `{ at: POINTER, order: increasing }`. If you
+/// change the pointer or the sink's table, the stored position no longer applies and the feed is read from the start.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(untagged)]
 pub enum Position {
-    /// Opaque: kept as it is, never compared.
+    /// A JSON pointer, such as `/seq`. The position is opaque: it is stored and sent back, but never used to drop
+    /// duplicates.
     At(String),
-    /// With an order.
+    /// A JSON pointer with options for ordering and feed sessions.
     Ordered(OrderedPosition),
 }
 
-/// A position with an order.
+/// A position with options for ordering and feed sessions.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct OrderedPosition {
-    /// A JSON pointer (RFC 6901).
+    /// A JSON pointer (RFC 6901) to the position within each record, for example `/seq`.
     pub at: String,
-    /// `increasing`: records that the feed sends again are dropped and counted. When the flow is given
-    /// another feed, whose positions may be lower, restart it `--from-start`.
+    /// How positions compare. With `increasing`, records that the feed sends again are dropped and counted as repeats.
+    /// If you point such a flow at another feed, whose positions may be lower, run `tenure flow restart ID
+    /// --from-start`. Default: `opaque`.
     #[serde(default)]
     pub order: PositionOrder,
-    /// For feeds whose numbering begins anew each day, or with each start: a JSON pointer to the day, or the
-    /// start. A position is then both, and both rise. `{session}` in a template is what the last record had there.
+    /// For feeds that restart their numbering each day or on each start: a JSON pointer to the field that identifies
+    /// the feed session, for example `/day`. Positions are then compared within a session. Sessions must increase too,
+    /// as dates and counters do. The `{session}` placeholder holds the session of the stored position. Default: none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub session: Option<String>,
 }
 
-/// How positions compare.
+/// How the positions of a feed compare.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 #[schemars(rename = "Order")]
 pub enum PositionOrder {
-    /// They do not; every record is kept.
+    /// Positions are not compared, so no record is dropped as a duplicate.
     #[default]
     Opaque,
-    /// Each record's position is above the one before: numbers by value, also within texts (`9-a`, `10-a`); times as
-    /// times; other texts byte by byte. Those of one message may come in any order.
+    /// Positions increase from message to message, so records that are sent again can be dropped. Numbers are compared
+    /// by value, also inside strings (`9-a` is before `10-a`), ISO 8601 times chronologically, and other strings byte
+    /// by byte. Records within one message may be in any order.
     Increasing,
 }
 
 impl Position {
-    /// The JSON pointer.
+    /// Returns the JSON pointer to the position.
     pub fn pointer(&self) -> &str {
         match self {
             Position::At(at) => at,
@@ -129,7 +141,7 @@ impl Position {
         }
     }
 
-    /// The JSON pointer to what the numbering belongs to.
+    /// Returns the JSON pointer to the feed session, if there is one.
     pub fn session(&self) -> Option<&str> {
         match self {
             Position::At(_) => None,
@@ -137,7 +149,7 @@ impl Position {
         }
     }
 
-    /// How it compares.
+    /// Returns how positions compare.
     pub fn order(&self) -> PositionOrder {
         match self {
             Position::At(_) => PositionOrder::Opaque,
@@ -146,7 +158,7 @@ impl Position {
     }
 }
 
-/// The pointer into the message around a record, if that is where this place is.
+/// If `place` starts with `^` and so refers to the enclosing message, returns the pointer without that prefix.
 pub fn around(place: &str) -> Option<&str> {
     place.strip_prefix('^')
 }

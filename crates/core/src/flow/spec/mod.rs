@@ -1,4 +1,4 @@
-//! What a person asks for. [`Document`] is as written; [`Spec`] can only be right.
+//! Flow documents. A [`Document`] is what the user wrote, and a [`Spec`] is a document that has passed validation.
 
 mod check;
 mod codec;
@@ -30,51 +30,55 @@ pub use talk::{AnswerRule, Condition, Hello, Keepalive, Step, Talk, Text};
 pub use template::{MessageKind, fill, fill_message, leading, placeholders};
 pub use values::{Value, Values};
 
-/// The longest a whole flow document may be, in bytes of JSON.
+/// Maximum size of a flow document, in bytes of JSON.
 pub const DOCUMENT_MAX: usize = 256 * 1024;
-/// The longest record a codec accepts unless the flow says otherwise.
+/// Default for a codec's `max_line`, in bytes.
 pub const LINE_MAX_DEFAULT: u32 = 1024 * 1024;
-/// The longest message of several records, unless the flow allows longer records than this.
+/// Maximum size of a message that contains several records, in bytes, unless the flow's `max_line` is higher.
 pub const MESSAGE_MAX_DEFAULT: u32 = 16 * 1024 * 1024;
-/// The shortest `supervision.freshness`: holders look once a second or so.
+/// Minimum for `supervision.freshness`. Holders check it about once a second.
 pub const FRESHNESS_MIN: Duration = Duration::from_secs(1);
-/// The shortest `every`, of a keepalive or a request.
+/// Minimum for the `every` of a keepalive or of an HTTP poll.
 pub const EVERY_MIN: Duration = Duration::from_secs(1);
-/// So many places of a record can decide whether it is stored.
+/// Maximum number of conditions in a codec's `where`.
 pub const WHERE_MAX: usize = 64;
-/// The most parts that a JSON pointer may have, which is also the deepest nesting of a record.
+/// Maximum number of parts in a JSON pointer, which is also the maximum nesting depth of a record.
 pub const MAX_POINTER_PARTS: usize = 127;
-/// The most columns or fields that a sink may have. SQLite allows this many, and PostgreSQL 1,600.
+/// Maximum number of columns or fields in a sink. SQLite allows this many, and PostgreSQL 1,600.
 pub const MAX_COLUMNS: usize = 2_000;
-/// The heaviest a flow may be.
+/// Maximum for `placement.weight`.
 pub const WEIGHT_MAX: i64 = 1_000_000;
 
-/// A flow as written: one YAML or JSON document. The schema is closed; an unknown key is an error.
+/// A flow document, in YAML or JSON. It defines where a feed comes from, how it is split into records, and where the
+/// records go. Unknown keys are errors. A document may be at most 256 KiB as JSON.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(title = "flow")]
 pub struct Document {
-    /// The flow's name: `[a-z0-9][a-z0-9._-]{0,127}`.
+    /// The flow's unique ID: 1 to 128 lower-case letters, digits, `.`, `_` or `-`, starting with a letter or a digit.
+    /// Positions are stored by ID, so a different ID is a different flow.
     #[schemars(with = "String")]
     pub id: FlowId,
-    /// Free labels, for selecting (`--label`) and for `placement.spread`.
+    /// Your own key-value labels, for example `{ customer: acme }`. Use them to select flows with `--label` and in
+    /// `placement.spread`. Default: none.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
-    /// Values usable as `{name}` in whatever is said to the upstream, and in a source's `url`. `{ env: NAME }`
-    /// and `{ file: PATH }` are read on the node that runs the flow, `{ value: SECRET }` is stored sealed, and
-    /// `{ text: TEXT }` is encoded whole in a URL.
+    /// Named values that can be used as `{name}` in a source's `url`, `headers` and outgoing messages, and as `{ param:
+    /// NAME }` in a sink's columns. A value is a string, `{ text: TEXT }` for text that must be escaped or
+    /// percent-encoded, or a secret: `{ env: NAME }` and `{ file: PATH }` are read on the node that runs the flow, and
+    /// `{ value: SECRET }` is stored sealed (encrypted). Default: none.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub params: BTreeMap<String, Text>,
-    /// Where the data comes from.
+    /// The source that the feed is read from.
     pub source: Source,
-    /// How bytes become records.
+    /// The codec that splits the feed into records and finds their position.
     pub codec: Codec,
-    /// Where records go.
+    /// The sink that the records are written to.
     pub sink: Sink,
-    /// Which nodes may run it.
+    /// Constraints on which nodes may run the flow. Default: any node, with weight 1.
     #[serde(default, skip_serializing_if = "is_default")]
     pub placement: Placement,
-    /// How it is watched over.
+    /// Timeouts for an idle feed, and the behaviour when the node loses contact with the cluster.
     #[serde(default, skip_serializing_if = "is_default")]
     pub supervision: Supervision,
 }
@@ -83,17 +87,18 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// Which nodes may run the flow, and what it costs them.
+/// Constraints on which nodes may run the flow, and how much of a node's capacity it uses.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Placement {
-    /// How heavy the flow is, 1 to 1,000,000; a node's capacity is counted in the same unit.
+    /// How much of a node's `--capacity` the flow uses, from 1 to 1,000,000. Default: 1.
     #[serde(default = "one", skip_serializing_if = "is_one")]
     pub weight: i64,
-    /// Labels that a node must have.
+    /// Labels that a node must have to run the flow, for example `{ zone: eu }`. Default: none.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub require: BTreeMap<String, String>,
-    /// A label of the flow: flows with the same value are spread over the nodes.
+    /// The name of one of this flow's `labels`. Flows with the same value for that label are spread across the nodes.
+    /// Default: none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub spread: Option<String>,
 }
@@ -112,40 +117,45 @@ fn is_one(weight: &i64) -> bool {
     *weight == 1
 }
 
-/// How the flow is watched over.
+/// Timeouts for an idle feed, and the behaviour when the node loses contact with the cluster.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Supervision {
-    /// Without a record for this long the flow's reason is `quiet`; such as `30s`, at least `1s`.
+    /// If no record arrives for this long, the flow reports the reason `quiet`. For example `30s`; at least `1s`.
+    /// Default: an idle feed is not reported.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub freshness: Option<Span>,
-    /// Without a record for this long the connection is closed and made anew; `0s` is never. Default: four times
-    /// `freshness`, but at least a minute, if the feed has positions.
+    /// If no record arrives for this long, the connection is closed and reopened. Must be at least `freshness` and at
+    /// least `1s`; `0s` disables it. Default: for a flow with a `position` and `freshness`, four times `freshness` but
+    /// at least one minute. For an `http` source with `every`, one minute, or `response_timeout` if that is longer.
+    /// Otherwise disabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reconnect: Option<Span>,
-    /// What the holder does when its session is doubtful. Default: `ride_through` where the sink
-    /// enforces the fence and the upstream allows several readers, else `stop`.
+    /// How the node treats the flow when it cannot renew its session with the cluster: `ride_through` keeps it running,
+    /// and `stop` stops it. Default: `ride_through` if the sink is a database and the source does not have `readers:
+    /// one`; otherwise `stop`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on_lease_loss: Option<OnLeaseLoss>,
 }
 
 impl Document {
-    /// True if a pipeline does the same by either document.
+    /// True if both documents result in the same pipeline, so that a change between them needs no restart.
     pub fn same_pipeline(&self, other: &Document) -> bool {
-        // Named one by one, so that a change that adds a field decides here.
+        // Destructure every field, so that adding a field forces a decision here.
         let Document { id, labels: _, params, source, codec, sink, placement: _, supervision: _ } = self;
         (id, params, source, codec, sink) == (&other.id, &other.params, &other.source, &other.codec, &other.sink)
     }
 
-    /// True if its position is the id of an event, which its upstream wants back as `Last-Event-ID`.
+    /// True if the flow's position is the ID of a server-sent event, which is sent back as `Last-Event-ID`.
     pub fn resumes_by_event_id(&self) -> bool {
         let is_id = |position: &Position| position.pointer() == "/id" && position.session().is_none();
         self.source.http.as_ref().is_some_and(|http| http.events)
             && matches!(&self.codec, Codec::Ndjson(Ndjson { each: None, position: Some(position), .. }) if is_id(position))
     }
 
-    /// After how much silence a connection is given up, if ever. Without positions, what a feed repeats on each connect
-    /// would be stored each time: there it has to be asked for. An answer that is meant to end has a minute.
+    /// Returns the idle timeout after which the connection is reopened, if there is one. A flow without positions has
+    /// no default, because it would store whatever the feed repeats on each connection. A polled response times out
+    /// after at least a minute.
     pub fn reconnects_after(&self) -> Option<Duration> {
         let Supervision { freshness, reconnect, .. } = self.supervision;
         let usual = || self.codec.position().and(freshness).map(|span| (span.0 * 4).max(Duration::from_secs(60)));
@@ -156,12 +166,12 @@ impl Document {
     }
 }
 
-/// One thing wrong with a document, and where.
+/// One problem in a document, and its location.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SpecProblem {
     /// The path of keys, such as `placement.weight`; empty for the document as a whole.
     pub path: String,
-    /// What is wrong and what would be right.
+    /// A description of the problem and how to fix it.
     pub message: String,
 }
 
@@ -171,7 +181,7 @@ impl fmt::Display for SpecProblem {
     }
 }
 
-/// A checked document. [`Document::check`] is the only way to get one.
+/// A validated flow document, obtained from [`Document::check`].
 #[derive(Clone, PartialEq, Debug)]
 pub struct Spec {
     document: Document,
@@ -185,7 +195,7 @@ impl Deref for Spec {
     }
 }
 
-/// No check depends on what a secret holds.
+/// Changing a secret keeps the spec valid, because no check depends on a secret's value.
 impl HasSecrets for Spec {
     fn change_secrets(&mut self, change: &mut dyn FnMut(&mut Secret)) {
         self.document.change_secrets(change);
@@ -193,22 +203,22 @@ impl HasSecrets for Spec {
 }
 
 impl Spec {
-    /// The document it was checked from.
+    /// Returns the underlying document.
     pub fn into_document(self) -> Document {
         self.document
     }
 
-    /// The document it was checked from.
+    /// Returns a reference to the underlying document.
     pub fn document(&self) -> &Document {
         &self.document
     }
 
-    /// What the holder does when its session is doubtful, default applied.
+    /// Returns the flow's `on_lease_loss` setting, with the default applied.
     pub fn on_lease_loss(&self) -> OnLeaseLoss {
         self.on_lease_loss
     }
 
-    /// How heavy the flow is.
+    /// Returns the flow's placement weight.
     pub fn weight(&self) -> u64 {
         self.document.placement.weight as u64
     }

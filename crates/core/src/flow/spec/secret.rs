@@ -1,4 +1,4 @@
-//! Secrets, as documents name or hold them.
+//! Secrets in documents, given either by reference or by value.
 
 use std::{
     cmp::Ordering,
@@ -11,31 +11,34 @@ use serde::{Deserialize, Serialize};
 
 use super::{Document, HttpSink, Sink, Text};
 
-/// What answers show in the place of a secret.
+/// The text that API responses show in place of a secret.
 pub const HIDDEN: &str = "***";
 
-/// A secret, or where it is. Read on the node that needs it, never through the API.
+/// A secret, given by reference or by value. It is resolved on the node that needs it, and the API never returns its
+/// value.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Secret {
-    /// The environment variable of that name.
+    /// Read the secret from the environment variable with this name, on the node that needs it.
     Env(String),
-    /// The content of that file, without surrounding white space.
+    /// Read the secret from the file at this path, on the node that needs it. Surrounding white space is removed, and
+    /// the file may be at most 64 KiB. It is read again for each connection, so it can be rotated without a restart.
     File(String),
-    /// The secret itself. The server that takes it seals it.
+    /// The secret itself. The server that receives the document seals (encrypts) it before storing it.
     Value(String),
-    /// What the cluster keeps of a `value`. Answers show `***`, which cannot be applied.
+    /// The encrypted form in which the cluster stores a `value`. You do not write this yourself. API responses show it
+    /// as `***`, which cannot be applied back.
     Sealed(#[schemars(with = "String")] Sealed),
 }
 
-/// `KEY.NONCE.CIPHERTEXT`. The nonce follows from the secret alone, and is all that is compared: the same secret under
-/// another key is no change of a flow.
+/// An encrypted secret in the form `KEY.NONCE.CIPHERTEXT`. The nonce is derived from the secret alone and is the only
+/// part that is compared, so re-encrypting a secret with another key does not change its flow.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Sealed(pub String);
 
 impl Sealed {
-    /// The name of the key that opens it.
+    /// Returns the name of the key that decrypts this secret.
     pub fn key(&self) -> &str {
         self.0.split('.').next().unwrap_or_default()
     }
@@ -46,7 +49,7 @@ impl Sealed {
 }
 
 impl Secret {
-    /// Where it comes from, for people.
+    /// Returns the name of the secret's variable or file for use in messages, or `***` for an inline secret.
     pub fn origin(&self) -> &str {
         match self {
             Secret::Env(from) | Secret::File(from) => from,
@@ -54,25 +57,25 @@ impl Secret {
         }
     }
 
-    /// True if it takes the cluster's keys to read it.
+    /// True if the cluster's keys are needed to read the secret.
     pub fn is_sealed(&self) -> bool {
         matches!(self, Secret::Sealed(_))
     }
 }
 
-/// A document with places for secrets.
+/// A document that can contain secrets.
 pub trait HasSecrets: Clone {
-    /// Lets `change` have each of them.
+    /// Calls `change` for each secret in the document.
     fn change_secrets(&mut self, change: &mut dyn FnMut(&mut Secret));
 
-    /// True if one of them is such.
+    /// True if any secret in the document satisfies the predicate.
     fn has_secret(&self, is_such: impl Fn(&Secret) -> bool) -> bool {
         let mut found = false;
         self.clone().change_secrets(&mut |secret| found |= is_such(secret));
         found
     }
 
-    /// The document as answers show it.
+    /// Returns a copy with its inline secrets masked, as shown in API responses.
     #[must_use]
     fn hidden(&self) -> Self {
         let mut shown = self.clone();

@@ -1,4 +1,4 @@
-//! Where records go, as a person writes it.
+//! The `sink` section of a flow document.
 
 use std::collections::BTreeMap;
 
@@ -8,113 +8,132 @@ use serde::{Deserialize, Serialize};
 
 use super::{Secret, Text, is_default};
 
-/// Where records go.
+/// The sink that a flow's records are written to. Set exactly one.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Sink {
-    /// A PostgreSQL table.
+    /// Write rows to a PostgreSQL table. The position is stored in the same transaction.
     Postgres(Postgres),
-    /// A table of an SQLite file; several processes may share it.
+    /// Write rows to a table in an SQLite file. The position is stored in the same transaction. Several nodes on one
+    /// machine may share the file.
     Sqlite(Sqlite),
-    /// Standard output of the node's process; keeps no position.
+    /// Print the records to the standard output of the node that runs the flow. Useful for inspecting a feed. No
+    /// position is stored.
     Stdout(Stdout),
-    /// A collection of MongoDB.
+    /// Write documents to a MongoDB collection. The position is stored in the same transaction.
     #[serde(rename = "mongodb")]
     MongoDb(MongoDbSink),
-    /// A receiver of POSTs; at least once.
+    /// Send the records to a URL in POST requests. Delivery is at least once if the feed can resume.
     Http(HttpSink),
 }
 
-/// A PostgreSQL sink.
+/// A sink that writes rows to a PostgreSQL table.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Postgres {
-    /// The connection string, which is a secret.
+    /// The PostgreSQL connection string, given as a secret: `{ env: NAME }`, `{ file: PATH }` or `{ value: URL }`.
     pub url: Secret,
-    /// The table, `name` or `schema.name`; created if missing.
+    /// The table, as `name` or `schema.name`. It is created if it does not exist. Each name has at most 63 letters,
+    /// digits and `_`, and does not start with a digit. Table names that start with `tenure_` are reserved.
     pub table: String,
-    /// Column name -> where its value is. Without it there is one column `record`.
+    /// Maps each column name to the source of its value, for example `{ price: /price, raw: "" }`. PostgreSQL allows at
+    /// most 1,600 columns. Default: a single column, `record`, that holds the entire record.
     #[serde(default, skip_serializing_if = "IndexMap::is_empty")]
     pub columns: IndexMap<String, Column>,
-    /// What becomes of a row whose key the table has already. Without it the row is refused and kept aside.
+    /// How to handle a row whose key already exists in the table. `update` matches rows by the primary key, or by the
+    /// table's only unique index. Default: the record is rejected and kept in `tenure_rejected`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on_conflict: Option<OnConflict>,
-    /// Store an empty text as NULL where the column holds no text, such as a number or a time.
+    /// Whether to store an empty string as NULL in columns that do not hold text, such as numbers and timestamps.
+    /// Default: `false`, which rejects such a record.
     #[serde(default, skip_serializing_if = "is_default")]
     pub empty_as_null: bool,
 }
 
-/// An SQLite sink.
+/// A sink that writes rows to a table in an SQLite file.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Sqlite {
-    /// The database file; created if missing. Relative to the node's working directory.
+    /// Path of the database file, which is created if it does not exist. A relative path is resolved against the node's
+    /// working directory.
     pub path: String,
-    /// The table; created if missing.
+    /// The table, which is created if it does not exist. The name has at most 63 letters, digits and `_`, and does not
+    /// start with a digit. Names that start with `tenure_` are reserved.
     pub table: String,
-    /// Column name -> where its value is. Without it there is one column `record`.
+    /// Maps each column name to the source of its value, for example `{ price: /price, raw: "" }`. At most 2,000
+    /// columns. Default: a single column, `record`, that holds the entire record.
     #[serde(default, skip_serializing_if = "IndexMap::is_empty")]
     pub columns: IndexMap<String, Column>,
-    /// What becomes of a row whose key the table has already. Without it the row is refused and kept aside.
+    /// How to handle a row whose key already exists in the table. Default: the record is rejected and kept in
+    /// `tenure_rejected`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on_conflict: Option<OnConflict>,
-    /// Store an empty text as NULL where the column holds no text, such as a number or a time.
+    /// Whether to store an empty string as NULL in columns that do not hold text, such as numbers and timestamps.
+    /// Default: `false`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub empty_as_null: bool,
 }
 
-/// An HTTP sink: each batch is one POST, a record a line.
+/// A sink that sends each batch as one POST request, with one record per line. Any 2xx response accepts the batch.
+/// After 408, 425, 429, 5xx or a lost connection, the batch is sent again with the same `Idempotency-Key`.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct HttpSink {
-    /// `http://` or `https://`, as a text or a secret.
+    /// The receiver's URL, starting with `http://` or `https://`, as a string or a secret. Placeholders are not
+    /// supported, and redirects are not followed.
     pub url: Text,
-    /// Headers of each request, such as `authorization`.
+    /// Headers to send with each request, such as `Authorization`. Each value is a string or a secret. Placeholders are
+    /// not supported. Default: none.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub headers: BTreeMap<String, Text>,
-    /// A PEM file with further certificate authorities to trust.
+    /// Path of a PEM file with certificate authorities to trust in addition to the system's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls_ca: Option<String>,
-    /// For a URL that a stranger gave: only public addresses are called, by https, and these networks in any way.
+    /// Restricts the addresses that the sink may connect to, for a URL supplied by an external party. If set, the sink
+    /// connects only to public addresses over https, and to the listed networks (such as `10.0.0.0/8`) over http or
+    /// https. Default: no restriction.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reach: Option<Vec<String>>,
 }
 
-/// A MongoDB sink.
+/// A sink that writes documents to a MongoDB collection.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct MongoDbSink {
-    /// The connection string, which is a secret. It names the database.
+    /// The MongoDB connection string, which must name the database. It is given as a secret: `{ env: NAME }`, `{ file:
+    /// PATH }` or `{ value: URL }`.
     pub url: Secret,
-    /// The collection; created if missing.
+    /// The collection, which is created if it does not exist. The name has at most 120 bytes and no `$` or spaces.
+    /// Names that start with `tenure_` or `system.` are reserved.
     pub collection: String,
-    /// Field name -> where its value is. Without it the record is the document. A `type` is `string`, `long`, `double`,
-    /// `decimal` or `date`.
+    /// Maps each field name to the source of its value, like the `columns` of other sinks. A field's `type` is
+    /// `string`, `long`, `double`, `decimal` or `date`. A name must not contain `.` or start with `$`. At most 2,000
+    /// fields. Default: the record itself is the document.
     #[serde(default, skip_serializing_if = "IndexMap::is_empty")]
     pub fields: IndexMap<String, Column>,
-    /// What to do with a document whose `_id` or unique key is already in the collection. Without it the document is
-    /// rejected.
+    /// How to handle a document whose `_id` or unique key already exists in the collection. `update` sets the listed
+    /// `fields`, or replaces the document if there are none. Default: the record is rejected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on_conflict: Option<OnConflict>,
 }
 
-/// What a field of MongoDB can be told to hold.
+/// The types that can be requested for a MongoDB field.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FieldType {
-    /// Text.
+    /// A string.
     String,
-    /// A whole number of 64 bits.
+    /// A 64-bit integer.
     Long,
     /// A floating-point number.
     Double,
-    /// A number of up to 34 digits.
+    /// A decimal number of up to 34 digits.
     Decimal,
-    /// A time, to the millisecond.
+    /// A timestamp with millisecond precision.
     Date,
 }
 
 impl FieldType {
-    /// The type of that name, in MongoDB's words or in those of a document that was written for PostgreSQL.
+    /// Parses a type name. Accepts both MongoDB's names and their PostgreSQL equivalents.
     pub fn named(name: &str) -> Option<FieldType> {
         Some(match name.to_ascii_lowercase().as_str() {
             "string" | "text" => FieldType::String,
@@ -127,29 +146,29 @@ impl FieldType {
     }
 }
 
-/// Which database, as documents spell it: a secret counts by its reference, since what it holds is known to the nodes
-/// alone.
+/// Identifies a database as it is written in a document. A secret is compared by its reference, because only the nodes
+/// know its value.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Database {
     /// A database file, relative to the working directory.
     Sqlite(String),
     /// A PostgreSQL database, by its connection string.
     Postgres(Secret),
-    /// A database of MongoDB, by its connection string.
+    /// A MongoDB database, by its connection string.
     MongoDb(Secret),
 }
 
-/// A table, or a collection, that records go into.
+/// The table or collection that a sink writes to.
 #[derive(Clone, Copy, Debug)]
 pub struct Table<'s> {
-    /// `name`, or `schema.name`.
+    /// The name, as `name` or `schema.name`.
     pub name: &'s str,
-    /// Column name -> where its value is. Without any there is one column, `record`.
+    /// Maps each column name to the source of its value. If it is empty, there is a single column, `record`.
     pub columns: &'s IndexMap<String, Column>,
 }
 
 impl Sink {
-    /// Its word in a document.
+    /// Returns the key that selects this sink in a flow document.
     pub fn kind(&self) -> &'static str {
         match self {
             Sink::Postgres(_) => "postgres",
@@ -160,7 +179,7 @@ impl Sink {
         }
     }
 
-    /// Where it keeps the flow's fence and position; none if it is no database.
+    /// Returns the database that stores the flow's fence and position, or `None` if the sink is not a database.
     pub fn database(&self) -> Option<Database> {
         match self {
             Sink::Postgres(sink) => Some(Database::Postgres(sink.url.clone())),
@@ -170,7 +189,7 @@ impl Sink {
         }
     }
 
-    /// The table, if it has one.
+    /// Returns the sink's table or collection, if it has one.
     pub fn table(&self) -> Option<Table<'_>> {
         match self {
             Sink::Postgres(Postgres { table, columns, .. }) | Sink::Sqlite(Sqlite { table, columns, .. }) => {
@@ -182,56 +201,63 @@ impl Sink {
     }
 }
 
-/// What becomes of a row whose key the table has already.
+/// How to handle a row whose key already exists in the table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum OnConflict {
-    /// It is left out, and the one that is there stays as it is.
+    /// Skip the new row, and leave the existing one unchanged.
     Skip,
-    /// Its values take the place of those that are there.
+    /// Update the existing row with the new values.
     Update,
 }
 
-/// The `stdout` sink has no options.
+/// A sink that prints records to the node's standard output. It has no options; write `stdout: {}`.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Stdout {}
 
-/// Where a column's value is: a JSON pointer (`""` is the whole record), `{ at: POINTER, type: SQLTYPE }`, or
-/// `{ param: NAME }`.
+/// The source of a column's value: a JSON pointer (`""` is the entire record), `{ at: POINTER, type: SQLTYPE }`, or `{
+/// param: NAME }`.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(untagged)]
 pub enum Column {
-    /// A JSON pointer; the column is `text` (SQLite: untyped) if Tenure creates the table.
+    /// A JSON pointer into the record, such as `/price`. If Tenure creates the table, the column is `text` in
+    /// PostgreSQL and untyped in SQLite.
     At(String),
-    /// With a type.
+    /// A JSON pointer with a column type or a date order.
     Typed(TypedColumn),
-    /// The same in every row.
+    /// A parameter of the flow, which has the same value in every row.
     Param(ParamColumn),
 }
 
-/// A column that holds a parameter of the flow, such as the name of its feed.
+/// A column that stores a parameter of the flow, for example to tell feeds apart in a shared table.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ParamColumn {
-    /// The parameter's name. It must not be a secret.
+    /// The name of an entry in the flow's `params`. The parameter must not be a secret.
     pub param: String,
-    /// The SQL type if Tenure creates the table, such as `bigint`.
+    /// The column's SQL type if Tenure creates the table, such as `bigint`. At most 63 characters. An existing table
+    /// keeps its types. Default: `text` in PostgreSQL, and untyped in SQLite.
     #[serde(rename = "type", default, skip_serializing_if = "Option::is_none")]
     pub sql_type: Option<String>,
 }
 
-/// A column with a type.
+/// A column that takes its value from the record, with a type or a date order.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TypedColumn {
-    /// A JSON pointer (RFC 6901).
+    /// A JSON pointer (RFC 6901) to the value, such as `/price`. `""` is the entire record. If the codec has `each`, a
+    /// pointer that starts with `^` refers to the enclosing message.
     pub at: String,
-    /// The SQL type if Tenure creates the table, such as `bigint`.
+    /// The column's SQL type if Tenure creates the table, such as `bigint`, `numeric(10,2)`, `timestamptz` or `text[]`.
+    /// It may end with `not null`, `unique` or `primary key`, and has at most 63 characters. An existing table keeps
+    /// its types. For MongoDB, use `string`, `long`, `double`, `decimal` or `date`. Default: `text` in PostgreSQL, and
+    /// untyped in SQLite.
     #[serde(rename = "type", default, skip_serializing_if = "Option::is_none")]
     pub sql_type: Option<String>,
-    /// How to read a date such as `05/01/2026`, which is then stored as ISO 8601. A date with dots is always read day
-    /// first.
+    /// Whether the day or the month comes first in dates such as `05/01/2026`. The date is then stored in ISO 8601, and
+    /// a date that does not exist is rejected. A date with dots is always read day first. Default: PostgreSQL reads an
+    /// ambiguous date by its `DateStyle`, MongoDB rejects it, and SQLite stores the text unchanged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub date_order: Option<DateOrder>,
 }
@@ -247,7 +273,7 @@ pub enum DateOrder {
 }
 
 impl Column {
-    /// The JSON pointer, if the value is in the record.
+    /// Returns the JSON pointer, if the value comes from the record.
     pub fn pointer(&self) -> Option<&str> {
         match self {
             Column::At(at) | Column::Typed(TypedColumn { at, .. }) => Some(at),
@@ -255,17 +281,17 @@ impl Column {
         }
     }
 
-    /// The name of the parameter, if the value is one.
+    /// Returns the parameter's name, if the value comes from a parameter.
     pub fn param(&self) -> Option<&str> {
         if let Column::Param(column) = self { Some(&column.param) } else { None }
     }
 
-    /// The order of day and month, if one was given.
+    /// Returns the order of day and month, if one was given.
     pub fn date_order(&self) -> Option<DateOrder> {
         if let Column::Typed(column) = self { column.date_order } else { None }
     }
 
-    /// The SQL type, if one was given.
+    /// Returns the SQL type, if one was given.
     pub fn sql_type(&self) -> Option<&str> {
         match self {
             Column::At(_) => None,

@@ -1,4 +1,4 @@
-//! Where the data comes from, as a person writes it.
+//! The `source` section of a flow document.
 
 use std::collections::BTreeMap;
 
@@ -7,45 +7,50 @@ use serde::{Deserialize, Serialize};
 
 use super::{AnswerRule, Hello, Keepalive, Secret, Span, Talk, Text, is_default, placeholders};
 
-/// Exactly one of `tcp`, `websocket`, `http`, `ingest` and `exec`.
+/// The source that a feed is read from. Set exactly one of `tcp`, `websocket`, `http`, `ingest` and `exec`.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Source {
-    /// A TCP or TLS connection that Tenure opens.
+    /// Read the feed from a TCP connection, with or without TLS, that Tenure opens.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tcp: Option<Tcp>,
-    /// A WebSocket that Tenure opens. The end of a message ends a record.
+    /// Read the feed from a WebSocket that Tenure opens. The end of a message also ends a record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub websocket: Option<WebSocket>,
-    /// A GET whose answer is the feed: an event stream, or lines.
+    /// Read the feed from the response to an HTTP GET: an event stream, a stream of lines, or a URL that is polled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub http: Option<HttpSource>,
-    /// POSTs to `/data/FLOW` of any server, each answered when its records are stored.
+    /// Receive records in POST requests to `/data/FLOW` on any server. The response is sent once the records are
+    /// stored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ingest: Option<Ingest>,
-    /// A command that the operator listed in `tenure.toml`; its standard output is the feed.
+    /// Read the feed from the standard output of a command that the operator has configured in `tenure.toml`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exec: Option<Exec>,
-    /// `one` if the upstream allows one connection per feed.
+    /// How many connections the upstream allows per feed. With `one`, the flow is strict by default: the next node
+    /// connects only after the previous one has let go. Default: `many`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub readers: Option<Readers>,
-    /// The end of the feed is the end of the flow: a command's exit status 0, or a WebSocket's close code 1000.
+    /// Whether the flow completes when its feed ends, that is, when the command exits with status 0 or the WebSocket
+    /// closes with code 1000. The flow is then `terminated` with the reason `completed`. Only for `exec` and
+    /// `websocket`. Default: `false`, which reconnects when the feed ends.
     #[serde(default, skip_serializing_if = "is_default")]
     pub finite: bool,
 }
 
-/// One source with its settings. [`Source`] is the form of the document, where `readers` and `finite` stand beside it.
+/// A reference to one source and its settings. [`Source`] is the document's form, which also has `readers` and
+/// `finite`.
 #[derive(Clone, Copy, Debug)]
 pub enum SourceKind<'s> {
-    /// `tcp`
+    /// The `tcp` source.
     Tcp(&'s Tcp),
-    /// `websocket`
+    /// The `websocket` source.
     WebSocket(&'s WebSocket),
-    /// `http`
+    /// The `http` source.
     Http(&'s HttpSource),
-    /// `ingest`
+    /// The `ingest` source.
     Ingest(&'s Ingest),
-    /// `exec`
+    /// The `exec` source.
     Exec(&'s Exec),
 }
 
@@ -60,7 +65,7 @@ impl<'s> SourceKind<'s> {
         }
     }
 
-    /// The URL and the headers, if it asks by HTTP.
+    /// Returns the URL and the headers, if the source makes an HTTP request.
     fn request(self) -> Option<(&'s str, &'s BTreeMap<String, Text>)> {
         match self {
             SourceKind::WebSocket(ws) => Some((&ws.url, &ws.headers)),
@@ -82,7 +87,7 @@ impl<'s> SourceKind<'s> {
 }
 
 impl Source {
-    /// The certificate and key files that it names.
+    /// Returns the paths of the source's certificate and key files.
     pub fn tls_files(&self) -> impl Iterator<Item = &String> {
         let tcp = self.tcp.iter().flat_map(|it| [&it.tls_ca, &it.tls_cert, &it.tls_key]);
         let websocket = self.websocket.iter().flat_map(|it| [&it.tls_ca, &it.tls_cert, &it.tls_key]);
@@ -90,7 +95,7 @@ impl Source {
         tcp.chain(websocket).chain(http).flatten()
     }
 
-    /// All that are given; a checked document has one.
+    /// Returns all sources that are set. A validated document has exactly one.
     pub fn given(&self) -> impl Iterator<Item = SourceKind<'_>> {
         let Source { tcp, websocket, http, ingest, exec, readers: _, finite: _ } = self;
         let all = [
@@ -103,22 +108,22 @@ impl Source {
         all.into_iter().flatten()
     }
 
-    /// Its word in a document.
+    /// Returns the key that selects this source in a flow document.
     pub fn kind(&self) -> &'static str {
         self.given().next().map_or("", SourceKind::word)
     }
 
-    /// What is said to it, and what is waited for.
+    /// Returns the source's `hello`, `keepalive` and `answers` settings.
     pub fn talk(&self) -> Talk<'_> {
         self.given().find_map(SourceKind::talk).unwrap_or_default()
     }
 
-    /// The URL that it asks for, if it asks by HTTP.
+    /// Returns the source's URL, if it makes an HTTP request.
     pub fn url(&self) -> Option<&str> {
         self.given().find_map(SourceKind::request).map(|(url, _)| url)
     }
 
-    /// The headers of that request.
+    /// Returns the headers of the source's HTTP request.
     pub fn headers(&self) -> impl Iterator<Item = (&String, &Text)> {
         self.given().filter_map(SourceKind::request).flat_map(|(_, headers)| headers)
     }
@@ -129,89 +134,102 @@ impl Source {
         all.flat_map(BTreeMap::values_mut)
     }
 
-    /// True if one of these headers tells the position.
+    /// True if any request header contains the `{position}` placeholder.
     pub fn has_position_in_a_header(&self) -> bool {
         self.headers()
             .any(|(_, text)| matches!(text, Text::Plain(text) if placeholders(text).any(|name| name == "position")))
     }
 }
 
-/// A TCP source.
+/// A source that reads from a TCP connection, with or without TLS.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Tcp {
-    /// `host:port`.
+    /// The upstream's address as `host:port`, for example `feed.example.com:9001`.
     pub address: String,
-    /// Sent on each (re)connect: a text, or steps. `{position}` is the last settled position (empty at first,
-    /// or what follows a bar, as in `{position|0}`); `{name}` is the parameter of that name.
+    /// Sent on every connection: a string, which is sent as written, or a list of `send` and `expect` steps.
+    /// `{position}` is the last committed position. It is empty on the first connection unless you give a default, as
+    /// in `{position|0}`. `{name}` is the parameter with that name. Connecting and all steps must finish within 10
+    /// seconds. Default: nothing is sent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hello: Option<Hello>,
-    /// What the client says every so often, so that the upstream does not close the connection.
+    /// A message that is sent periodically so that the upstream keeps the connection open. For TCP, `send` is required.
+    /// Default: none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keepalive: Option<Keepalive>,
-    /// Answers to what the upstream asks within the data, such as pings. What is answered is no record.
+    /// Automatic replies to messages within the feed, such as application-level pings. A matching message is not stored
+    /// as a record. Requires the `ndjson` codec. Default: none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub answers: Vec<AnswerRule>,
-    /// Encrypt with TLS and check the server's certificate against the system's roots.
+    /// Whether to encrypt the connection with TLS. The server's certificate is verified against the system's
+    /// certificate authorities and `tls_ca`. Default: `false`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub tls: bool,
-    /// A PEM file with further certificate authorities to trust.
+    /// Path of a PEM file with additional certificate authorities to trust, or with the server's own certificate.
+    /// Requires `tls: true`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls_ca: Option<String>,
-    /// A PEM file with this client's certificate, for upstreams that ask for one.
+    /// Path of a PEM file with the client certificate, for upstreams that require one. Requires `tls: true`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls_cert: Option<String>,
-    /// A PEM file with the key to it. Default: the same file.
+    /// Path of a PEM file with the private key for `tls_cert`. Default: the key is read from the `tls_cert` file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls_key: Option<String>,
 }
 
-/// A WebSocket source.
+/// A source that reads from a WebSocket. Compression is not supported.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct WebSocket {
-    /// `ws://` or `wss://`; may use `{position}` and parameters.
+    /// The URL, starting with `ws://` or `wss://`. It may contain `{position}` and parameters. `user:{password}@` in
+    /// the URL is sent as basic authorization.
     pub url: String,
-    /// Sent on each (re)connect: a text message, or steps; may use `{position}` and parameters.
+    /// Sent on every connection: a text message, or a list of `send` and `expect` steps. It may contain `{position}`,
+    /// `{position|DEFAULT}` and parameters. Connecting and all steps must finish within 10 seconds. Default: nothing is
+    /// sent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hello: Option<Hello>,
-    /// What the client says every so often, so that the upstream does not close the connection.
+    /// A message that is sent periodically so that the upstream keeps the connection open. Without `send`, a WebSocket
+    /// ping is sent. Default: none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keepalive: Option<Keepalive>,
-    /// Answers to what the upstream asks within the data, such as pings. What is answered is no record.
+    /// Automatic replies to messages within the feed, such as application-level pings. A matching message is not stored
+    /// as a record. WebSocket ping frames are always answered and need no entry. Requires the `ndjson` codec. Default:
+    /// none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub answers: Vec<AnswerRule>,
-    /// Headers of the request that opens the WebSocket, such as `authorization`; may use `{position}` and
-    /// parameters.
+    /// Headers for the request that opens the WebSocket, such as `Authorization`. Each value is a secret, or a string
+    /// that may contain `{position}` and parameters. `Host`, `Connection`, `Upgrade`, `Content-Length` and
+    /// `Sec-WebSocket-*` cannot be set. Default: none.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub headers: BTreeMap<String, Text>,
-    /// The subprotocol to ask for, or several to offer; may use parameters.
+    /// The subprotocol to request, or a list of subprotocols to offer. A name may contain parameters. Default: none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subprotocol: Option<Subprotocols>,
-    /// A PEM file with further certificate authorities to trust.
+    /// Path of a PEM file with additional certificate authorities to trust, or with the server's own certificate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls_ca: Option<String>,
-    /// A PEM file with this client's certificate, for upstreams that ask for one.
+    /// Path of a PEM file with the client certificate, for upstreams that require one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls_cert: Option<String>,
-    /// A PEM file with the key to it. Default: the same file.
+    /// Path of a PEM file with the private key for `tls_cert`. Default: the key is read from the `tls_cert` file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls_key: Option<String>,
 }
 
-/// The subprotocols that a WebSocket offers.
+/// The subprotocols to offer in the WebSocket handshake, in order of preference.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(untagged, expecting = "a name, or a list of names")]
 #[schemars(inline)]
 pub enum Subprotocols {
-    /// One name, or several with commas between them.
+    /// One name, or several names separated by commas.
     Text(String),
-    /// Several names.
+    /// A list of names.
     List(Vec<String>),
 }
 
 impl Subprotocols {
-    /// Each name, in the order of preference.
+    /// Returns the names in order of preference.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         let texts = match self {
             Subprotocols::Text(text) => std::slice::from_ref(text),
@@ -221,52 +239,60 @@ impl Subprotocols {
     }
 }
 
-/// An HTTP source.
+/// A source that reads the response to an HTTP/1.1 GET request. Up to five redirects are followed. Compression and
+/// proxies are not supported.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct HttpSource {
-    /// `http://` or `https://`; may use `{position}` and parameters.
+    /// The URL, starting with `http://` or `https://`. It may contain `{position}` and parameters. `user:{password}@`
+    /// in the URL is sent as basic authorization.
     pub url: String,
-    /// The answer is an event stream (server-sent events). Each event is a record, `{"id", "event", "data"}`. A position
-    /// at `/id` is sent as `Last-Event-ID`.
+    /// Whether the response is a stream of server-sent events. Each event becomes a record with the fields `id`,
+    /// `event` and `data`. If the codec's position is `/id`, it is sent as `Last-Event-ID` when reconnecting. Default:
+    /// `false`, which reads the body itself as the feed.
     #[serde(default, skip_serializing_if = "is_default")]
     pub events: bool,
-    /// Ask again so long after the end of each answer, such as `10s`; at least `1s`.
+    /// Polls the URL: the delay between the end of one response and the next request, such as `10s`. At least `1s`. The
+    /// previous response's `ETag` is sent as `If-None-Match`. Default: no polling; the response is expected to be a
+    /// long-lived stream.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub every: Option<Span>,
-    /// How long to wait for the response headers once connected, such as `90s` for a long poll; `1s` to `1h`. Default
-    /// `10s`.
+    /// Timeout for the response headers once the connection is made, from `1s` to `1h`. Raise it for a long poll, for
+    /// example to `90s`. Default: `10s`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub response_timeout: Option<Span>,
-    /// Headers of the request, such as `authorization`; may use `{position}` and parameters.
+    /// Request headers, such as `Authorization`. Each value is a secret, or a string that may contain `{position}` and
+    /// parameters. They are not sent to another server after a redirect. Default: none.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub headers: BTreeMap<String, Text>,
-    /// A PEM file with further certificate authorities to trust.
+    /// Path of a PEM file with additional certificate authorities to trust, or with the server's own certificate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls_ca: Option<String>,
-    /// A PEM file with this client's certificate, for upstreams that ask for one.
+    /// Path of a PEM file with the client certificate, for upstreams that require one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls_cert: Option<String>,
-    /// A PEM file with the key to it. Default: the same file.
+    /// Path of a PEM file with the private key for `tls_cert`. Default: the key is read from the `tls_cert` file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls_key: Option<String>,
 }
 
-/// A source that is sent its records.
+/// A source that receives records in POST requests to `/data/FLOW`. A request body may be up to 16 MiB.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Ingest {
-    /// What senders show, as `Authorization: Bearer TOKEN`.
+    /// The secret that senders must present as `Authorization: Bearer TOKEN`.
     pub token: Secret,
 }
 
-/// A command source.
+/// A source that runs a command and reads its standard output.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Exec {
-    /// The NAME of `[exec.NAME]` in `tenure.toml`.
+    /// The name of the command, as configured by `[exec.NAME]` in the `tenure.toml` of every node that may run the
+    /// flow.
     pub name: String,
-    /// Written to the command's standard input at start: a text, or steps; may use `{position}` and parameters.
+    /// Written to the command's standard input when it starts: a string, or a list of `send` and `expect` steps. It may
+    /// contain `{position}`, `{position|DEFAULT}` and parameters. Default: nothing is written.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hello: Option<Hello>,
 }
@@ -275,8 +301,8 @@ pub struct Exec {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Readers {
-    /// One: a second connection would be refused or would steal the feed.
+    /// Only one. A second connection would be refused or would take over the feed.
     One,
-    /// Any number.
+    /// Any number of connections.
     Many,
 }

@@ -1,4 +1,4 @@
-//! Spans of time.
+//! Durations as they are written in documents.
 
 use std::{fmt, str::FromStr, time::Duration};
 
@@ -8,7 +8,7 @@ use serde::{
     de::{Error, Visitor},
 };
 
-/// A span of time as people write it: `500ms`, `30s`, `5m`, `2h`.
+/// A duration: a whole number followed by `ms`, `s`, `m` or `h`, such as `500ms`, `30s`, `5m` or `2h`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, JsonSchema)]
 #[serde(into = "String")]
 #[schemars(with = "String")]
@@ -18,7 +18,7 @@ impl FromStr for Span {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Span, String> {
-        let bad = || format!("{text:?} is not a span of time; write one such as 500ms, 30s, 5m or 2h");
+        let bad = || format!("{text:?} is not a duration; write one such as 500ms, 30s, 5m or 2h");
         let digits = text.find(|c: char| !c.is_ascii_digit()).ok_or_else(bad)?;
         let number: u64 = text[..digits].parse().map_err(|_| bad())?;
         let unit = match &text[digits..] {
@@ -32,7 +32,7 @@ impl FromStr for Span {
     }
 }
 
-/// By hand, so that a number without its unit is told which one it may have.
+/// Implemented by hand, so that the error for a number without a unit can suggest the units.
 impl<'de> Deserialize<'de> for Span {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Span, D::Error> {
         struct Written;

@@ -1,4 +1,4 @@
-//! What a flow says to its upstream, and what it waits for.
+//! The messages that a flow sends to its upstream, and the responses that it expects.
 
 use std::{borrow::Cow, fmt};
 
@@ -13,100 +13,104 @@ use serde::{
 
 use super::{Sealed, Secret, Span, Values};
 
-/// What is said on each (re)connect.
+/// The messages sent at the start of every connection.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 #[serde(untagged)]
 pub enum Hello {
-    /// A text, sent as it is once its placeholders are filled.
+    /// A string, sent as written once its placeholders are filled in.
     Text(String),
-    /// A conversation.
+    /// A sequence of steps that send messages and wait for responses.
     Steps(Vec<Step>),
 }
 
-/// One step of a conversation.
+/// One step of a `hello`: either `send` or `expect`.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Step {
-    /// A message. Where it is JSON, what is filled in is escaped; where lines are spoken, it ends with a line break.
+    /// Send this message, which may contain `{position}` and parameters. If the message is JSON, the inserted values
+    /// are escaped. Over TCP and to a command, a line break is appended if the message has none.
     Send(String),
-    /// Waits for an answer. What comes before it is data.
+    /// Wait for a message that meets this condition. Messages that arrive before it are treated as data.
     Expect(Condition),
 }
 
-/// What a message has at some place. In an array it is enough if one element has it.
+/// A condition on a message from the upstream. If the message is an array, it matches when any element does.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Condition {
-    /// A JSON pointer (RFC 6901).
+    /// A JSON pointer (RFC 6901) to the value to test, such as `/status`. `""` is the entire message, which may then be
+    /// plain text.
     pub at: String,
-    /// The value, or a list of those that will do. Without it anything will, but `null`.
+    /// The expected value, or a list of accepted values. Default: any value except `null`.
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "given")]
     pub is: Option<Values>,
 }
 
-/// `is: null` asks for nothing at that place; it is not the same as no `is`.
+/// Deserialises a present `is` field. `is: null` requires a missing or null value, which differs from omitting `is`.
 fn given<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Values>, D::Error> {
     Values::deserialize(deserializer).map(Some)
 }
 
-/// A message that the client repeats.
+/// A message that is sent periodically to keep a connection open.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Keepalive {
-    /// How often; at least `1s`.
+    /// The interval between messages, such as `20s`. At least `1s`.
     pub every: Span,
-    /// The message. Without it, a WebSocket sends a ping of its protocol.
+    /// The message to send, which may contain parameters. Required for TCP. Default for a WebSocket: a ping frame.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub send: Option<String>,
 }
 
-/// An answer to messages of the upstream.
+/// An automatic reply to matching messages from the upstream, such as application-level pings.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "Answer")]
 pub struct AnswerRule {
-    /// Which messages are answered.
+    /// The condition that selects the messages to reply to.
     pub to: Condition,
-    /// The answer. `{/POINTER}` is what the message has there. Without it the message is only left out of the data.
+    /// The reply. `{/POINTER}` inserts the value at that JSON pointer in the received message, as in `{"pong":
+    /// {/ping}}`; at most 8 such pointers. Default: no reply is sent, and the message is only dropped from the data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub send: Option<String>,
 }
 
-/// A text, or a reference to a secret one.
+/// A string, or a secret.
 #[derive(Clone, PartialEq, Debug, Serialize, JsonSchema)]
 #[serde(untagged, deny_unknown_fields)]
 pub enum Text {
-    /// As it stands here.
+    /// A string, used as written. In a URL, characters such as `%`, `&` and `=` keep their meaning.
     Plain(String),
-    /// Nothing but text: in a URL it is encoded whole. What a catalog makes of a row's value.
+    /// Literal text, which is percent-encoded in a URL and escaped in JSON. Catalogs use this form for values from
+    /// their rows.
     Literal {
-        /// The text.
+        /// The literal text.
         text: String,
     },
-    /// Read on the node that runs the flow, and shown nowhere.
+    /// A secret, which is resolved on the node that runs the flow and is never shown.
     Secret(Secret),
 }
 
 impl Text {
-    /// The text, if it stands in the document.
+    /// Returns the text, unless it is a secret.
     pub fn plain(&self) -> Option<&str> {
         if let Text::Plain(text) | Text::Literal { text } = self { Some(text) } else { None }
     }
 }
 
-/// What a source has to say.
+/// The settings for the messages that a source sends to its upstream.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Talk<'s> {
-    /// On each connect.
+    /// The messages sent at the start of every connection.
     pub hello: Option<&'s Hello>,
-    /// Every so often.
+    /// The message sent periodically.
     pub keepalive: Option<&'s Keepalive>,
-    /// When it is asked.
+    /// The automatic replies to the upstream's messages.
     pub answers: &'s [AnswerRule],
 }
 
 impl Hello {
-    /// What is sent, in its order.
+    /// Returns the templates of the messages to send, in order.
     pub fn texts(&self) -> impl Iterator<Item = &str> {
         let (text, steps) = match self {
             Hello::Text(text) => (Some(text.as_str()), &[][..]),
@@ -129,7 +133,7 @@ impl fmt::Display for Condition {
     }
 }
 
-/// By hand, so that what is wrong within a step is named there, and not the whole list refused.
+/// Implemented by hand, so that an error inside a step is reported for that step rather than for the entire list.
 impl<'de> Deserialize<'de> for Hello {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Hello, D::Error> {
         struct Either;
@@ -139,7 +143,8 @@ impl<'de> Deserialize<'de> for Hello {
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str(
-                    "a text, or a list of steps such as { send: TEXT } and { expect: { at: POINTER, is: VALUE } }",
+                    "a string, or a list of steps such as { send: TEXT } and { expect: { at: POINTER, is: \
+                     VALUE } }",
                 )
             }
 
@@ -156,7 +161,7 @@ impl<'de> Deserialize<'de> for Hello {
     }
 }
 
-/// By hand for the same reason.
+/// Implemented by hand, because a derived untagged enum would not report which part of the value is wrong.
 impl<'de> Deserialize<'de> for Text {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Text, D::Error> {
         #[derive(Deserialize)]

@@ -1,11 +1,11 @@
-//! Texts with names in braces: `{channel}`, `{position|0}`, and in answers `{/pointer}`.
+//! Templates with placeholders in braces: `{channel}`, `{position|0}` and, in replies, `{/pointer}`.
 
 use std::ops::Range;
 
 use serde::de::IgnoredAny;
 
-/// The names within braces, in order. Braces around anything but a name stay as they are, so that
-/// JSON can be sent as a hello.
+/// Returns the names of the placeholders, in order. Braces around anything other than a name are literal text, so that
+/// a `hello` can be JSON.
 pub fn placeholders(template: &str) -> impl Iterator<Item = &str> {
     pieces(template, false).filter_map(|piece| match piece {
         Piece::Name { name, .. } => Some(name),
@@ -13,14 +13,14 @@ pub fn placeholders(template: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// The name that a template begins with, and what follows it.
+/// If the template starts with a placeholder, returns its name and the rest of the template.
 pub fn leading(template: &str) -> Option<(&str, &str)> {
     let Piece::Name { name, whole, .. } = name(template, false)? else { return None };
     Some((name, &template[whole.len()..]))
 }
 
-/// Puts values into a template; `value` answers for each name. `{position|0}` is 0 while there is no position; a
-/// name without a value stays as it is.
+/// Fills in a template, calling `value` for each placeholder. `{position|0}` becomes 0 while there is no position. A
+/// placeholder without a value is left unchanged.
 pub fn fill(template: &str, value: impl Fn(&str) -> Option<String>) -> String {
     let put = |piece| match piece {
         Piece::Text(text) => text.to_owned(),
@@ -29,19 +29,20 @@ pub fn fill(template: &str, value: impl Fn(&str) -> Option<String>) -> String {
     pieces(template, false).map(put).collect()
 }
 
-/// What a text is that is sent to an upstream.
+/// The kind of an outgoing message, which determines how inserted values are escaped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum MessageKind {
-    /// A `hello` that is one text: the document's own values stand there as they are.
+    /// A `hello` that is a single string. The document's own values are inserted without escaping.
     Hello,
-    /// Where the template is JSON, the result is JSON too, whatever the values are.
+    /// A `hello` step or a keepalive. If the template is JSON, values are escaped so that the result is JSON too.
     Step,
-    /// The same, and a name may also be a JSON pointer.
+    /// An automatic reply. It is escaped like a step, and its placeholders may also be JSON pointers.
     Answer,
 }
 
-/// As [`fill`], for a text that is sent. A value that `is_opaque` may be a stranger's. It is escaped within double quotes
-/// and within JSON, in any kind of message, so that it cannot end its place and say something else.
+/// Like [`fill`], for an outgoing message. A value for which `is_opaque` returns true may come from an external party.
+/// In every kind of message it is escaped inside double quotes and inside JSON, so that it cannot break out and inject
+/// other content.
 pub fn fill_message(
     template: &str,
     kind: MessageKind,
@@ -69,7 +70,7 @@ pub fn fill_message(
         match piece.filled(&value) {
             None => filled.push_str(whole),
             Some(text) if !is_escaped => filled.push_str(&text),
-            // A number stays one.
+            // Keep a number unquoted.
             Some(text) if !quoted && is_number(&text) => filled.push_str(&text),
             Some(text) => {
                 let text = serde_json::Value::from(text).to_string();
@@ -80,7 +81,7 @@ pub fn fill_message(
     filled
 }
 
-/// Where objects and arrays stand in a text, such as `SUB {"feed": 0}`.
+/// Returns the ranges of the JSON objects and arrays in a text such as `SUB {"feed": 0}`.
 fn json_within(text: &str) -> Vec<Range<usize>> {
     let (mut found, mut from) = (Vec::new(), 0);
     while let Some(start) = text[from..].find(['{', '[']).map(|at| from + at) {
@@ -99,7 +100,7 @@ fn is_json(text: &str) -> bool {
     serde_json::from_str::<IgnoredAny>(text).is_ok()
 }
 
-/// Whether a string of the JSON is open after this text.
+/// Whether a JSON string is still open at the end of `text`. `before` is whether one was open at its start.
 fn is_quoted_after(text: &str, before: bool) -> bool {
     let (mut quoted, mut escaped) = (before, false);
     for byte in text.bytes() {
@@ -118,9 +119,9 @@ enum Piece<'t> {
     Text(&'t str),
     Name {
         name: &'t str,
-        /// What follows a bar.
+        /// The default value, which follows a `|`.
         default: Option<&'t str>,
-        /// With its braces.
+        /// The complete placeholder, including its braces.
         whole: &'t str,
     },
 }
@@ -150,11 +151,12 @@ fn pieces(template: &str, pointers: bool) -> impl Iterator<Item = Piece<'_>> {
     })
 }
 
-/// The name that a text begins with.
+/// Parses the placeholder at the start of `text`, if there is one.
 fn name(text: &str, pointers: bool) -> Option<Piece<'_>> {
     let inner = &text.strip_prefix('{')?[..text.find('}')? - 1];
     let whole = &text[..inner.len() + 2];
-    // Nothing else can be empty on the first connect, and people send texts such as `{A|B}`.
+    // Only `position` can have a default. No other value can be empty on the first connection, and users send literal
+    // text such as `{A|B}`.
     let (name, default) = match inner.strip_prefix("position|") {
         Some(default) if !default.contains(['{', '"']) => ("position", Some(default)),
         _ => (inner, None),
@@ -207,7 +209,7 @@ mod tests {
         );
         let wanted = serde_json::json!({ "a": "<a\"b\n>", "b": "a\"b\n", "n": 7, "s": "7", "from": 0, "q": "\"7" });
         assert_eq!(serde_json::from_str::<serde_json::Value>(&filled).unwrap(), wanted, "{filled}");
-        assert_eq!(sent("SAY {text}", MessageKind::Step), "SAY a\"b\n", "as it is where it is no JSON");
+        assert_eq!(sent("SAY {text}", MessageKind::Step), "SAY a\"b\n", "not escaped outside JSON");
     }
 
     #[test]

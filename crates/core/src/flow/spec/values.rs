@@ -1,35 +1,36 @@
-//! Values that a flow looks for in its records.
+//! The values that conditions compare records with.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Number;
 
-/// One value, or a list of those that will do. Only the text counts: `7` and `"7"` are the same.
+/// One value, or a list of accepted values. Values are compared as text, so `7` and `"7"` are equal. A number also
+/// matches other spellings of itself, so `5` matches `5.0`.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
-#[serde(untagged, expecting = "a text, a number, true, false, null, or a list of such values")]
+#[serde(untagged, expecting = "a string, a number, true, false, null, or a list of such values")]
 pub enum Values {
-    /// This one.
+    /// A single accepted value.
     One(Value),
-    /// Any of these.
+    /// A list of values, any of which is accepted.
     Any(Vec<Value>),
 }
 
-/// A value without parts.
+/// A scalar value: a string, a number, a boolean or `null`.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(untagged)]
 pub enum Value {
-    /// Nothing is there, or `null`.
+    /// `null`, which matches a missing or null value.
     Null,
     /// `true` or `false`.
     Bool(bool),
     /// A number.
     Number(Number),
-    /// A text.
+    /// A string.
     Text(String),
 }
 
 impl Values {
-    /// True if it asks for `true` or `false`, and for nothing else but `null`.
+    /// True if the values include `true` or `false`, and nothing else except `null`.
     pub fn are_truths(&self) -> bool {
         let all = match self {
             Values::One(value) => std::slice::from_ref(value),
@@ -39,7 +40,7 @@ impl Values {
         given.peek().is_some() && given.all(|value| matches!(value, Value::Bool(_)))
     }
 
-    /// Whether a record's value will do: its text without quotes; none where there is nothing, or `null`.
+    /// Whether a record's value is accepted. `found` is its text without quotes, or `None` if it is missing or `null`.
     pub fn include(&self, found: Option<&str>) -> bool {
         match self {
             Values::One(value) => value.is(found),
@@ -57,7 +58,7 @@ impl Value {
             (Value::Text(value), Some(found)) => found == value,
             (Value::Number(value), Some(found)) => {
                 let as_float = || found.parse::<f64>().is_ok_and(|found| value.as_f64() == Some(found));
-                // Two long whole numbers may be the same float.
+                // Do not compare two integers as floats, because different large integers can round to the same float.
                 found == value.to_string() || ((value.is_f64() || found.parse::<i128>().is_err()) && as_float())
             }
         }

@@ -1,4 +1,4 @@
-//! What is wrong with a document's sink.
+//! Validates the sink of a flow document.
 
 use super::{Complaints, sql_type};
 use crate::flow::spec::{Column, Document, FieldType, HttpSink, MAX_COLUMNS, MongoDbSink, Sink, Text, placeholders};
@@ -24,19 +24,22 @@ impl Document {
         let parts: Vec<&str> = table.split('.').collect();
         let parts_max = if name == "postgres" { 2 } else { 1 };
         if parts.len() > parts_max || !parts.iter().all(|p| is_sql_name(p)) {
-            wrong.add(format!("sink.{name}.table"), format!("{table:?} is not a table name: letters, digits and '_', not starting with a digit, at most 63 characters"));
+            wrong.add(format!("sink.{name}.table"), format!("{table:?} is not a table name: use at most 63 letters, digits and '_', and do not start with a digit"));
         }
         // SQLite ignores the case of names. PostgreSQL does not, because Tenure quotes them.
         let folded = if name == "sqlite" { table.to_ascii_lowercase() } else { table.clone() };
         if folded.rsplit('.').next().is_some_and(|table| table.starts_with("tenure_")) {
-            wrong.add(format!("sink.{name}.table"), "tables that start with tenure_ are Tenure's own");
+            wrong.add(
+                format!("sink.{name}.table"),
+                "table names that start with tenure_ are reserved for Tenure's own tables",
+            );
         }
         for (column, value) in columns {
             let path = format!("sink.{name}.columns.{column}");
             if !is_sql_name(column) {
                 wrong.add(
                     &path,
-                    "is not a column name: letters, digits and '_', not starting with a digit, at most 63 characters",
+                    "is not a column name: use at most 63 letters, digits and '_', and do not start with a digit",
                 );
             }
             self.check_value(&path, value, wrong);
@@ -53,19 +56,19 @@ impl Document {
         let (path, name) = ("sink.mongodb.collection", &sink.collection);
         let is_odd = |c: char| c == '$' || c.is_whitespace() || c.is_control();
         if name.split('.').any(str::is_empty) || name.len() > 120 || name.contains(is_odd) {
-            wrong.add(path, format!("{name:?} is not a collection name: no '$' or space, at most 120 bytes"));
+            wrong.add(path, format!("{name:?} is not a collection name: use at most 120 bytes, without '$' or spaces"));
         }
         if name.starts_with("tenure_") || name.starts_with("system.") {
-            wrong.add(path, "collections that start with tenure_ or system. are Tenure's and MongoDB's own");
+            wrong.add(path, "collection names that start with tenure_ or system. are reserved for Tenure and MongoDB");
         }
         for (field, value) in &sink.fields {
             let path = format!("sink.mongodb.fields.{field}");
             if field.is_empty() || field.starts_with('$') || field.contains(['.', '\0']) {
-                wrong.add(&path, "is not a field name: it has no '.', and does not start with '$'");
+                wrong.add(&path, "is not a field name: it must not contain '.' or start with '$'");
             }
             self.check_value(&path, value, wrong);
             if value.sql_type().is_some_and(|name| FieldType::named(name).is_none()) {
-                wrong.add(format!("{path}.type"), "is none of string, long, double, decimal and date");
+                wrong.add(format!("{path}.type"), "must be one of string, long, double, decimal and date");
             }
         }
     }
@@ -75,7 +78,10 @@ impl Document {
         self.check_headers("sink.http", &sink.headers, wrong);
         let has_name = |text: &Text| matches!(text, Text::Plain(text) if placeholders(text).next().is_some());
         if sink.headers.values().chain([&sink.url]).any(has_name) {
-            wrong.add("sink.http", "nothing is filled into a sink's url and headers; write each whole, or as a secret");
+            wrong.add(
+                "sink.http",
+                "placeholders are not supported in a sink's url and headers; write the complete value, or use a secret",
+            );
         }
         for network in sink.reach.iter().flatten().filter(|network| !is_network(network)) {
             wrong.add("sink.http.reach", format!("{network:?} is not a network such as 10.0.0.0/8"));
@@ -86,7 +92,9 @@ impl Document {
         value.pointer().into_iter().for_each(|place| self.check_place(path, place, wrong));
         match value.param().map(|name| (name, self.params.get(name))) {
             Some((name, None)) => wrong.add(path, format!("there is no parameter {name}; add it under params")),
-            Some((name, Some(Text::Secret(_)))) => wrong.add(path, format!("the parameter {name} is a secret")),
+            Some((name, Some(Text::Secret(_)))) => {
+                wrong.add(path, format!("the parameter {name} is a secret, and cannot be stored in a column"))
+            }
             Some((_, Some(_))) | None => (),
         }
     }

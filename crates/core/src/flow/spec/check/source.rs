@@ -1,4 +1,4 @@
-//! What is wrong with a document's source.
+//! Validates the source of a flow document.
 
 use std::collections::BTreeMap;
 
@@ -8,9 +8,9 @@ use crate::flow::spec::{
     placeholders,
 };
 
-/// Each placeholder copies a parameter, which may be long, into what is sent.
+/// Maximum number of placeholders in a flow. Each copies a possibly long parameter into an outgoing message.
 const MAX_PLACEHOLDERS: usize = 500;
-/// Each of these copies a part of the upstream's message.
+/// Maximum number of `{/pointer}` placeholders in one reply. Each copies a part of the upstream's message.
 const MAX_ANSWER_POINTERS: usize = 8;
 
 impl Document {
@@ -18,13 +18,14 @@ impl Document {
         let Source { websocket, exec, finite, .. } = &self.source;
         let given = self.source.given().count();
         if given != 1 {
-            wrong.add(
-                "source",
-                format!("give exactly one of tcp, websocket, http, ingest and exec; {given} were given"),
-            );
+            wrong.add("source", format!("set exactly one of tcp, websocket, http, ingest and exec; found {given}"));
         }
         if *finite && exec.is_none() && websocket.is_none() {
-            wrong.add("source.finite", "only exec and websocket say when they are done: a socket closes in the same way when its upstream is killed");
+            wrong.add(
+                "source.finite",
+                "only exec and websocket sources can be finite: other connections close in the same way whether \
+                 the upstream finished or was killed",
+            );
         }
         self.source.given().for_each(|source| self.check_settings(source, given == 1, wrong));
     }
@@ -33,7 +34,7 @@ impl Document {
         match source {
             SourceKind::Tcp(tcp) => {
                 if !is_host_port(&tcp.address) {
-                    let scheme = tcp.address.split_once("://").map_or("", |_| "; leave out what comes before ://");
+                    let scheme = tcp.address.split_once("://").map_or("", |_| "; remove the scheme and ://");
                     wrong.add("source.tcp.address", format!("{:?} is not host:port{scheme}", tcp.address));
                 }
                 for (name, given) in [("tls_ca", &tcp.tls_ca), ("tls_cert", &tcp.tls_cert), ("tls_key", &tcp.tls_key)] {
@@ -44,7 +45,7 @@ impl Document {
                 check_own_certificate("source.tcp", tcp.tls_cert.as_ref(), tcp.tls_key.as_ref(), wrong);
                 self.check_talk("source.tcp", wrong);
                 if tcp.keepalive.as_ref().is_some_and(|keepalive| keepalive.send.is_none()) {
-                    wrong.add("source.tcp.keepalive", "has nothing to send; only a WebSocket has pings of its own");
+                    wrong.add("source.tcp.keepalive", "requires `send`; only a WebSocket has built-in pings");
                 }
             }
             SourceKind::WebSocket(ws) => {
@@ -56,7 +57,7 @@ impl Document {
                 for name in ws.subprotocol.iter().flat_map(Subprotocols::names) {
                     self.check_template("source.websocket.subprotocol", name, wrong);
                     if !name.bytes().all(|b| b.is_ascii_graphic()) {
-                        wrong.add("source.websocket.subprotocol", "is not the name of a subprotocol");
+                        wrong.add("source.websocket.subprotocol", "is not a valid subprotocol name");
                     }
                 }
             }
@@ -85,7 +86,8 @@ impl Document {
         }
     }
 
-    /// A `{ text: }` or a secret that begins a URL is that beginning. A secret one is judged when it is dialed.
+    /// Checks a URL's scheme and port. If the URL starts with a `{ text: }` parameter, that parameter is checked
+    /// instead. If it starts with a secret, it is checked only when connecting.
     pub(super) fn check_url(&self, path: &str, scheme: &str, url: &str, wrong: &mut Complaints) {
         let (path, url) = match leading(url).and_then(|(name, _)| self.params.get_key_value(name)) {
             Some((_, Text::Secret(_))) => return,
@@ -96,7 +98,7 @@ impl Document {
             wrong.add(&path, format!("{url:?} must start with {scheme}:// or {scheme}s://"));
         }
         if !has_good_port(url) {
-            wrong.add(path, format!("{url:?} has a port that there cannot be"));
+            wrong.add(path, format!("{url:?} has an invalid port"));
         }
     }
 
@@ -126,11 +128,11 @@ impl Document {
             if answer.send.as_ref().is_some_and(|send| send.matches("{/").count() > MAX_ANSWER_POINTERS) {
                 wrong.add(
                     &path,
-                    format!("takes more than {MAX_ANSWER_POINTERS} values from the message that it answers"),
+                    format!("uses more than {MAX_ANSWER_POINTERS} values from the message that it replies to"),
                 );
             }
             if matches!(self.codec, Codec::Lines(_)) {
-                wrong.add(&path, "needs records that are JSON: use the codec ndjson");
+                wrong.add(&path, "requires JSON records; use the codec ndjson");
             }
         }
     }
@@ -140,7 +142,7 @@ impl Document {
             let path = format!("{owner}.headers.{name}");
             let is_token = |b: u8| b.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&b);
             if name.is_empty() || !name.bytes().all(is_token) {
-                wrong.add(&path, "is not the name of a header");
+                wrong.add(&path, "is not a valid header name");
             }
             let lower = name.to_ascii_lowercase();
             if matches!(&*lower, "host" | "connection" | "upgrade" | "content-length")
@@ -148,16 +150,17 @@ impl Document {
             {
                 let why = match owner {
                     "source.websocket" => {
-                        "belongs to the WebSocket itself; a subprotocol is asked for by `subprotocol`"
+                        "is set by the WebSocket handshake and cannot be overridden; to request a \
+                         subprotocol, use `subprotocol`"
                     }
-                    _ => "belongs to the connection itself",
+                    _ => "is set by the connection itself and cannot be overridden",
                 };
                 wrong.add(&path, why);
             }
             if let Text::Plain(value) = value {
                 self.check_template(&path, value, wrong);
                 if value.contains(['\r', '\n', '\0']) {
-                    wrong.add(&path, "holds a line break");
+                    wrong.add(&path, "contains a line break or a NUL character");
                 }
             }
         }
@@ -183,7 +186,7 @@ impl Document {
 
 fn check_every(path: String, every: Span, wrong: &mut Complaints) {
     if every.0 < EVERY_MIN {
-        wrong.add(path, format!("{every} is too often; it must be at least {}", Span(EVERY_MIN)));
+        wrong.add(path, format!("{every} is too short; the interval must be at least {}", Span(EVERY_MIN)));
     }
 }
 
@@ -193,7 +196,7 @@ fn check_own_certificate(source: &str, certificate: Option<&String>, key: Option
     }
 }
 
-/// An IPv6 address need not stand in brackets.
+/// Whether `address` has the form `host:port`. Brackets around an IPv6 address are optional.
 fn is_host_port(address: &str) -> bool {
     let is_host = |host: &str| {
         let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
@@ -205,7 +208,7 @@ fn is_host_port(address: &str) -> bool {
     address.rsplit_once(':').is_some_and(|(host, port)| is_host(host) && port.parse::<u16>().is_ok_and(|p| p > 0))
 }
 
-/// True also for a URL without a port, and for one that is filled in later.
+/// Whether the URL's port is valid. Also true if the URL has no port, or if the port is a placeholder.
 fn has_good_port(url: &str) -> bool {
     let place = url.split_once("://").map_or(url, |(_, rest)| rest);
     let host = place.split(['/', '?', '#']).next().unwrap_or_default().trim_end();

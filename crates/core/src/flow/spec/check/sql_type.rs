@@ -1,13 +1,14 @@
-//! What a column's `type` may be. It is pasted into `CREATE TABLE`, so it must not be able to end its column.
+//! Validates a column's `type`. The type is inserted into `CREATE TABLE`, so it must not be able to end its column
+//! definition.
 
-/// Nodes of release 0.2.0 accept no longer type.
+/// Maximum length of a type, in bytes. Nodes of release 0.2.0 reject anything longer.
 const MAX_LENGTH: usize = 63;
 
 /// Words that start an expression, that refer to another table, or that make SQLite drop rows (`on conflict`).
 const FORBIDDEN_WORDS: [&str; 7] = ["as", "check", "conflict", "default", "generated", "references", "select"];
 
-/// True for words, such as `double precision` or `bigint primary key`, with these parts: a schema before the first
-/// word, one list of modifiers such as `(10,2)` or `(Point,4326)`, and array brackets.
+/// True if `text` consists of words, such as `double precision` or `bigint primary key`. It may also have a schema
+/// before the first word, one list of modifiers such as `(10,2)` or `(Point,4326)`, and array brackets.
 pub(super) fn is_valid(text: &str) -> bool {
     let (name, modifiers, rest) = match text.split_once('(') {
         None => (text, None, ""),
