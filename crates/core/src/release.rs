@@ -1,7 +1,8 @@
-//! What the releases of Tenure can read of a flow document.
+//! Tracks which parts of a flow document each release of Tenure can read.
 //!
-//! The schema is closed, and a node passes over a record that it cannot read: a field that an older node of
-//! the cluster does not know would stop its flow there. So such a document is refused while that node lives.
+//! The schema rejects unknown fields, and a node skips any record that it cannot read. A field that an older node does
+//! not know would therefore stop the flow on that node, so such a document is refused while that node is in the
+//! cluster.
 
 use std::fmt;
 
@@ -13,10 +14,11 @@ use crate::{
     id::NodeName,
 };
 
-/// What came into flow documents after the first release (0.1.0), and with which. A new field, or a new value
-/// of an old one, needs a line here and nothing else: the keys that lead there in the document's JSON form,
-/// `*` for any of them, and last the value, if it is the value that is new: `[]` for a list, and `~` before what a
-/// text holds.
+/// The additions to flow documents since the first release (0.1.0), each with the release that introduced it. A new
+/// field, or a new value of an existing field, needs only a line here.
+///
+/// An entry is the path of keys in the document's JSON form, where `*` matches any key. If only a value is new, the
+/// path ends with that value: `[]` for a list, or `~` followed by a substring of a string.
 pub const LATER: &[(&str, Release)] = &[
     ("codec.ndjson.each", Release(0, 2, 0)),
     ("codec.ndjson.position.session", Release(0, 2, 0)),
@@ -70,7 +72,7 @@ pub const LATER: &[(&str, Release)] = &[
     ("source.websocket.subprotocol.~{", Release(0, 3, 0)),
 ];
 
-/// How many nodes are named by a refusal.
+/// Maximum number of nodes listed in an error message.
 const NAMED_MAX: usize = 3;
 
 /// A release of Tenure; later ones compare greater.
@@ -99,16 +101,16 @@ impl Release {
 /// A part of a document that some nodes cannot read.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Unread {
-    /// The part, such as `sink.sqlite.on_conflict`.
+    /// The path of that part, such as `sink.sqlite.on_conflict`.
     pub place: &'static str,
     /// The first release that can read it.
     pub since: Release,
-    /// The nodes that cannot, each with the version that its record names; never empty.
+    /// The nodes that cannot read it, each with the version in its record. Never empty.
     pub nodes: Vec<(NodeName, String)>,
 }
 
-/// The first part of the document that one of these nodes (name and version) cannot read, and who cannot;
-/// none if each of them can read all of it.
+/// Returns the first part of the document that any of `nodes` (name and version) cannot read, together with those
+/// nodes. Returns `None` if every node can read the entire document.
 pub fn unread<'n>(document: &Document, nodes: impl Iterator<Item = (&'n NodeName, &'n str)>) -> Option<Unread> {
     let nodes: Vec<_> = nodes.map(|(node, version)| (node, version, Release::of(version))).collect();
     let oldest = nodes.iter().map(|(.., release)| *release).min()?;
@@ -117,13 +119,13 @@ pub fn unread<'n>(document: &Document, nodes: impl Iterator<Item = (&'n NodeName
     Some(Unread { place, since, nodes: older.map(|(node, version, _)| (node.clone(), version.to_owned())).collect() })
 }
 
-/// Those of these nodes that know no catalogs, if there are some.
+/// Returns the nodes that do not support catalogs, if there are any.
 pub fn unread_catalogs<'n>(nodes: impl Iterator<Item = (&'n NodeName, &'n str)>) -> Option<Unread> {
     unread_since("catalogs", Release(0, 2, 0), nodes)
 }
 
-/// The first part of a catalog that one of these nodes cannot read. Any server may become the catalog's reader. Sealed
-/// values of the template are not inspected, so pass the document with its secrets open where possible.
+/// Returns the first part of a catalog that any of `nodes` cannot read. Any server may become the catalog's reader.
+/// Sealed values in the template are not inspected, so pass the document with its secrets decrypted where possible.
 pub fn unread_catalog<'n>(
     document: &CatalogDocument,
     nodes: impl Iterator<Item = (&'n NodeName, &'n str)>,
@@ -154,18 +156,18 @@ fn unread_since<'n>(
     (!nodes.is_empty()).then_some(Unread { place, since, nodes })
 }
 
-/// The release that can read all of the document; the default if every one can that is not older than `known`.
+/// Returns the earliest release that can read the entire document, or the default if the release `known` already can.
 pub fn needed(document: &Document, known: Release) -> Release {
     used(document, known).into_iter().map(|(_, since)| since).max().unwrap_or_default()
 }
 
-/// What the document makes use of that came after that release. Where no node is older than the latest addition, the
-/// document is not looked at.
+/// Returns the features that the document uses and that were added after the release `known`. The document is not
+/// inspected if nothing was added since then.
 fn used(document: &Document, known: Release) -> Vec<(&'static str, Release)> {
     let mut places: Vec<_> = LATER.iter().copied().filter(|(_, since)| *since > known).collect();
     if !places.is_empty() {
-        // Plain data with text keys: serialising it to memory has no way to fail.
-        let json = serde_json::to_value(document).expect("documents are plain data with text keys");
+        // A document is plain data with string keys, so serialising it to memory cannot fail.
+        let json = serde_json::to_value(document).expect("a flow document always serialises to JSON");
         places.retain(|(place, _)| is_there(&json, place));
     }
     places
@@ -201,7 +203,7 @@ impl fmt::Display for Unread {
             Some((place, text)) => write!(f, " cannot read {text:?} in {place}")?,
             None => write!(f, " cannot read {}", self.place.trim_end_matches(".[]"))?,
         }
-        write!(f, ", which came with release {}", self.since)
+        write!(f, ", which was added in release {}", self.since)
     }
 }
 
@@ -233,7 +235,7 @@ mod tests {
     fn what_an_older_node_cannot_read_is_named_with_the_node() {
         let skips = sqlite(json!({ "on_conflict": "skip" }));
         let said = refused(&skips, &["0.2.0", "0.1.0"]).unwrap();
-        assert_eq!(said, "n2 (release 0.1.0) cannot read sink.sqlite.on_conflict, which came with release 0.2.0");
+        assert_eq!(said, "n2 (release 0.1.0) cannot read sink.sqlite.on_conflict, which was added in release 0.2.0");
         assert_eq!(refused(&skips, &["0.2.0", "0.2.1", "0.10.0", "1.0.0"]), None);
         let url = json!({ "env": "PG" });
         let empty = document(json!({ "postgres": { "url": url, "table": "t", "empty_as_null": true } }));
@@ -271,7 +273,7 @@ mod tests {
     #[test]
     fn what_every_release_knows_is_for_every_node() {
         assert_eq!(refused(&sqlite(json!({})), &["0.1.0", ""]), None);
-        // Said at length, it is the default all the same, and not written down.
+        // Explicit default values are not serialised, so they do not count as new fields.
         assert_eq!(refused(&sqlite(json!({ "empty_as_null": false, "on_conflict": null })), &["0.1.0"]), None);
     }
 

@@ -1,4 +1,4 @@
-//! How fast a node opens connections to one upstream, so that none is refused because of the others.
+//! Paces a node's new connections to one upstream, so that flows are not refused because of each other.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -11,78 +11,82 @@ use serde::Deserialize;
 
 use crate::{flow::spec::Span, id::FlowId, moment::Moment};
 
-/// At most so many new connections within any such span: `8/s`, `300/5m`.
+/// A limit on the number of new connections within a sliding window, such as `8/s` or `300/5m`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Deserialize)]
 #[serde(try_from = "String")]
 pub struct Limit {
-    /// At least one.
+    /// The number of connections allowed per window. At least one.
     pub connections: u32,
-    /// Not zero.
+    /// The length of the window. Never zero.
     pub within: Duration,
 }
 
-/// An upstream that has closed many connections at once, as one does that restarts, hears from so many at first, ...
+/// The number of connections allowed in the first ramp-up step after an upstream has closed many at once, as it does
+/// when it restarts.
 const FIRST: u32 = 16;
-/// ... and from twice as many in each further span of this length. A refusal needs a while to come back, and all
-/// that were opened meanwhile are refused, too.
+/// The length of a ramp-up step. The number of connections doubles with each step. The ramp is gradual because a
+/// refusal takes time to arrive, and all connections opened in the meantime are refused too.
 const STEP: Duration = Duration::from_millis(250);
-/// For so long after that its flows come back one by one.
+/// How long the ramp-up lasts after an upstream has closed many connections at once.
 const RUSH: Duration = Duration::from_secs(10);
-/// So many a second are opened once an upstream has refused one, ...
+/// The number of connections allowed per second just after an upstream has refused one.
 const CAREFUL: u32 = 5;
-/// ... and twice as many whenever it has refused nobody for this long, ...
+/// The learned rate doubles after each interval of this length without a refusal.
 const DOUBLES_AFTER: Duration = Duration::from_secs(5);
-/// ... until that is more than a node starts.
+/// The learned limit is dropped after this many doublings, because it then exceeds the rate at which a node starts
+/// flows.
 const DOUBLINGS: u64 = 8;
-/// One feed that is closed at once may be to blame itself. So many within [`SECOND`], and most of the latest, are not.
+/// The number of connections that must close within [`SECOND`] to implicate the upstream rather than a single feed. To
+/// count as refusals, they must also be most of the recently opened connections.
 const CLOSED: usize = 3;
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A refusal may be meant for one customer. The others are held up no longer by it, and then the next one sees.
+/// Maximum time for which a rate limit aimed at one flow delays the others. The limit may apply to only one customer,
+/// so after this time the next flow tries again.
 const OTHERS_WAIT: Duration = Duration::from_secs(60);
 
-/// When connections to one upstream may be opened.
+/// Decides when new connections to one upstream may be opened.
 #[derive(Clone, Debug, Default)]
 pub struct Pace {
-    /// What the operator knows of the upstream.
+    /// The limit configured by the operator.
     limit: Option<Limit>,
-    /// When the latest were opened, as far back as any limit looks.
+    /// When recent connections were opened, going back as far as any limit's window.
     opened: VecDeque<Moment>,
-    /// When the latest were closed at once.
+    /// When recent connections were closed immediately after opening.
     closed: VecDeque<Moment>,
-    /// When the latest that had been open were lost.
+    /// When recent established connections were lost.
     lost: VecDeque<Moment>,
-    /// When many were lost at once.
+    /// When many connections were last lost at once, which starts a ramp-up.
     rush: Option<Moment>,
-    /// When the latest was refused.
+    /// When a connection was last refused.
     refused: Option<Moment>,
-    /// The upstream wants to hear from nobody until then.
+    /// The upstream asked for no new connections before this time.
     silent_until: Moment,
-    /// Flows that were told for themselves when to come back.
+    /// The flows that were individually told to wait, and until when.
     told: BTreeMap<FlowId, Moment>,
 }
 
-/// What holds up a connection.
+/// The cause of a delay to new connections.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Throttle {
-    /// The operator's limit.
+    /// The limit configured by the operator.
     Set(Limit),
-    /// The upstream has refused connections; this is what it is thought to accept.
+    /// The upstream has refused connections, and this is the rate that it is estimated to accept.
     Learned(Limit),
-    /// The upstream asked to be left alone for so long.
+    /// The upstream asked clients to wait, and this much time remains.
     Asked(Duration),
 }
 
 impl Pace {
-    /// Without a limit, the upstream's refusals tell how fast it may go.
+    /// Creates the pacing state. Without a configured limit, the rate is learned from the upstream's refusals.
     pub fn new(limit: Option<Limit>) -> Pace {
         Pace { limit, ..Pace::default() }
     }
 
-    /// Opens a connection now, or says when to ask again.
+    /// Registers a new connection if one may be opened now.
     ///
     /// # Errors
-    /// When to ask again.
+    /// Returns the time at which to try again.
     pub fn open(&mut self, now: Moment) -> Result<(), Moment> {
         let kept = self.limit.map_or(SECOND, |limit| limit.within.max(SECOND));
         while self.opened.front().is_some_and(|first| *first <= now && now.since(*first) >= kept) {
@@ -92,7 +96,7 @@ impl Pace {
             let last = self.opened.len().checked_sub(limit.connections as usize)?;
             Some(self.opened[last].after(limit.within))
         });
-        // One by one, because the answer to one may be that the next is too many.
+        // Space connections evenly, because the response to one may show that the next would be too many.
         let next = self
             .learned(now)
             .or_else(|| self.first_steps(now))
@@ -105,13 +109,13 @@ impl Pace {
         Ok(())
     }
 
-    /// The upstream refused a connection because there are too many, and may have said for how long.
+    /// Records that the upstream refused a connection as overloaded, and asked clients to wait for `wait`.
     pub fn refused(&mut self, now: Moment, wait: Duration) {
         self.refused = Some(now);
         self.silent_until = self.silent_until.max(now.after(wait));
     }
 
-    /// The same, and it may have meant that flow alone.
+    /// Like `refused`, for a rate limit that may apply only to `flow`.
     pub fn refused_one(&mut self, now: Moment, flow: &FlowId, wait: Duration) {
         self.told.retain(|_, until| *until > now);
         if wait > OTHERS_WAIT {
@@ -120,17 +124,17 @@ impl Pace {
         self.refused(now, wait.min(OTHERS_WAIT));
     }
 
-    /// For how long that flow was asked not to call, if it still is.
+    /// Returns how much longer `flow` has been asked to wait, if at all.
     pub fn asked_of(&self, now: Moment, flow: &FlowId) -> Option<Duration> {
         self.told.get(flow).map(|until| until.since(now)).filter(|wait| !wait.is_zero())
     }
 
-    /// True if nothing is known of the upstream that matters to its next caller.
+    /// True if this state holds nothing that would affect the next connection, so that it can be dropped.
     pub fn is_forgettable(&self, now: Moment) -> bool {
         self.hurdle(now).is_none() && self.told.values().all(|until| *until <= now)
     }
 
-    /// The upstream closed a connection that had been open.
+    /// Records that the upstream closed an established connection.
     pub fn lost(&mut self, now: Moment) {
         note(&mut self.lost, now);
         if self.lost.len() >= CLOSED {
@@ -138,8 +142,8 @@ impl Pace {
         }
     }
 
-    /// The upstream closed a connection and did not say why. One that is closed within a second after it was `opened` is
-    /// refused, unless something has come on it: then there is no such moment.
+    /// Records that the upstream closed a connection without giving a reason. Closing within a second of `opened` may
+    /// be a refusal. Pass `None` for `opened` if the connection received data, in which case it counts as lost.
     pub fn closed(&mut self, opened: Option<Moment>, now: Moment) {
         if opened.is_none_or(|opened| now.since(opened) >= SECOND) {
             return self.lost(now);
@@ -152,7 +156,7 @@ impl Pace {
         }
     }
 
-    /// What a connection would have to wait for, besides the first steps after a loss.
+    /// Returns the throttle that currently applies to new connections, ignoring any ramp-up.
     pub fn hurdle(&self, now: Moment) -> Option<Throttle> {
         let wait = self.silent_until.since(now);
         let asked = (wait > SECOND).then_some(Throttle::Asked(wait));
@@ -172,7 +176,7 @@ impl Pace {
     }
 }
 
-/// Adds to what happened within the last [`SECOND`].
+/// Appends `now` to a list of events, and drops those older than [`SECOND`].
 fn note(latest: &mut VecDeque<Moment>, now: Moment) {
     latest.retain(|at| now.since(*at) < SECOND);
     latest.push_back(now);
@@ -189,14 +193,14 @@ impl FromStr for Limit {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Limit, String> {
-        let bad = || format!("{text:?} is no limit; write one such as 8/s or 300/5m");
+        let bad = || format!("{text:?} is not a connection limit; write one such as 8/s or 300/5m");
         let (connections, span) = text.split_once('/').ok_or_else(bad)?;
         let span = span.trim();
         let span = if span.starts_with(|c: char| c.is_ascii_digit()) { span.to_owned() } else { format!("1{span}") };
         let Span(within) = span.parse().map_err(|_| bad())?;
         let connections = connections.trim().parse().map_err(|_| bad())?;
         if connections == 0 || within.is_zero() {
-            return Err(format!("{text:?} lets nobody in; write one such as 8/s or 300/5m"));
+            return Err(format!("{text:?} allows no connections; write a limit such as 8/s or 300/5m"));
         }
         Ok(Limit { connections, within })
     }
@@ -217,7 +221,7 @@ mod tests {
     use super::*;
     use crate::{flow::supervisor::backoff_span, moment::Dice};
 
-    /// A host as exchanges describe theirs: so many a second, and a burst of more.
+    /// A host with a token-bucket limit, as exchanges document theirs: a rate per second plus a burst.
     struct Host {
         per_second: f64,
         burst: f64,
@@ -236,12 +240,13 @@ mod tests {
         }
     }
 
-    /// All feeds of a host lose their connections at once; says how often it refused one, and when all were back.
+    /// Simulates all feeds of a host losing their connections at once. Returns the number of refusals and the time
+    /// until all had reconnected.
     fn come_back(feeds: u32, limit: Option<Limit>, round_trip: Duration, seed: u64) -> (u32, Moment) {
         let mut host = Host { per_second: 8.0, burst: 20.0, tokens: 20.0, at: Moment(0) };
         let (mut pace, mut dice) = (Pace::new(limit), Dice::from_seed(seed));
         let (mut refused, mut open, mut last) = (0, 0, Moment(0));
-        // Who is tried when, and the answers on their way.
+        // The scheduled connection attempts, and the responses in flight.
         let mut due = BTreeMap::new();
         let mut answers: BTreeMap<(Moment, u32), (bool, u32)> = BTreeMap::new();
         for feed in 0..feeds {
@@ -336,7 +341,12 @@ mod tests {
         for (text, written) in [("8/s", "8/s"), ("8 / 1s", "8/s"), ("300/5m", "300/5m"), ("10/m", "10/1m")] {
             assert_eq!(text.parse::<Limit>().unwrap().to_string(), written);
         }
-        for (text, says) in [("8", "such as 8/s"), ("0/s", "lets nobody in"), ("8/0s", "nobody"), ("x/s", "no limit")] {
+        for (text, says) in [
+            ("8", "such as 8/s"),
+            ("0/s", "allows no connections"),
+            ("8/0s", "no connections"),
+            ("x/s", "not a connection limit"),
+        ] {
             assert!(text.parse::<Limit>().unwrap_err().contains(says), "{text}");
         }
     }

@@ -1,4 +1,4 @@
-//! What a service says of itself.
+//! Advertisements (ads), with which a service announces itself to directors.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,32 +12,33 @@ use serde::{Deserialize, Serialize};
 use super::Prefix;
 use crate::{flow::spec::Span, id::FlowId, moment::Dice, token::Token};
 
-/// How often a service calls, whatever its `ttl`: directors that have all restarted wait for one such round.
+/// Interval at which a service advertises, regardless of its `ttl`. If all directors have restarted, they wait for one
+/// such interval.
 pub const ADVERTISE_EVERY: Duration = Duration::from_secs(10);
 const TTLS: RangeInclusive<Duration> = Duration::from_secs(10)..=Duration::from_secs(600);
 const PREFIXES_MAX: usize = 1000;
 const TEXT_MAX: usize = 1024;
 
-/// An advertisement. The order of its fields is the order of ads.
+/// An advertisement. Ads are compared field by field, so the order of the fields matters.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct Ad {
-    /// When its process began, by that process's clock.
+    /// When the advertising process started, by its own clock.
     #[serde(default)]
     pub started: u64,
-    /// Which process; without one, the URL stands for it.
+    /// Identifies the advertising process. If it is empty, the URL identifies the process.
     #[serde(default)]
     pub instance: String,
-    /// Rises with each change; without one, the director counts.
+    /// Increases with each change of the ad. If the service omits it, the director keeps the count.
     #[serde(default)]
     pub generation: u64,
-    /// Where clients are sent: this, then the path that they asked for.
+    /// The base URL that clients are redirected to. The requested path is appended to it.
     pub url: BaseUrl,
-    /// The paths that it has, with all below them.
+    /// The path prefixes that the service serves.
     pub serves: BTreeSet<Prefix>,
-    /// The flows that a node of Tenure holds.
+    /// The flows that the service holds, if it is a Tenure node.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub flows: BTreeMap<FlowId, Token>,
-    /// How long it is offered after its last call.
+    /// How long the service is offered to clients after its last advertisement.
     #[serde(default = "usual_ttl")]
     pub ttl: Span,
 }
@@ -47,33 +48,35 @@ fn usual_ttl() -> Span {
 }
 
 impl Ad {
-    /// What services may write. Between directors other fields are passed over, so that releases can differ.
+    /// The fields that a service may send. Unknown fields are ignored between directors, so that they can run different
+    /// releases.
     pub const FIELDS: [&str; 7] = ["url", "serves", "ttl", "instance", "started", "generation", "flows"];
 
-    /// One that says no more than it must.
+    /// Creates an ad with only the required fields.
     pub fn new(url: BaseUrl, serves: BTreeSet<Prefix>) -> Ad {
         Ad { started: 0, instance: String::new(), generation: 0, url, serves, flows: BTreeMap::new(), ttl: usual_ttl() }
     }
 
-    /// Checks its limits.
+    /// Checks the ad against its limits.
     ///
     /// # Errors
-    /// The field, and what would be right.
+    /// Returns a message that names the invalid field and the accepted values.
     pub fn check(&self) -> Result<(), String> {
         if !TTLS.contains(&self.ttl.0) {
-            return Err(format!("ttl: {} is not within {} to {}", self.ttl, Span(*TTLS.start()), Span(*TTLS.end())));
+            return Err(format!("ttl: {} is not between {} and {}", self.ttl, Span(*TTLS.start()), Span(*TTLS.end())));
         }
         if self.serves.len() > PREFIXES_MAX || self.instance.len() > TEXT_MAX {
-            return Err(format!("serves takes up to {PREFIXES_MAX} paths, instance up to {TEXT_MAX} bytes"));
+            return Err(format!("serves may have at most {PREFIXES_MAX} paths, and instance at most {TEXT_MAX} bytes"));
         }
-        // Else a restarted service would count from 1 again, and be older than itself.
+        // Without an instance, a restarted service would count from 1 again and its new ads would look older than its
+        // previous ones.
         if self.generation > 0 && self.instance.is_empty() {
-            return Err("generation counts within one process: give instance, too, or neither".to_owned());
+            return Err("generation counts within one process, so it requires instance; set both or neither".to_owned());
         }
         Ok(())
     }
 
-    /// False if it has withdrawn.
+    /// Whether the ad offers anything. False if the service has withdrawn.
     pub fn offers(&self) -> bool {
         !self.serves.is_empty() || !self.flows.is_empty()
     }
@@ -82,39 +85,42 @@ impl Ad {
         self.instance == other.instance && (!self.instance.is_empty() || self.url == other.url)
     }
 
-    /// Stands for it between directors that both have it.
+    /// Returns a hash that directors exchange in place of an ad that both already have.
     pub(super) fn digest(&self) -> u64 {
         Dice::from_seed(0).fork(&format!("{} {} {} {}", self.started, self.generation, self.url, self.instance)).roll()
     }
 }
 
-/// `http://` or `https://`, a host, and perhaps a path: a path can be appended, and it fits into a header.
+/// An `http://` or `https://` URL with a host and an optional path. A further path can be appended to it, and it is
+/// valid in a header.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(try_from = "String")]
 pub struct BaseUrl(String);
 
 impl BaseUrl {
-    /// Reads one. Scheme and host get small letters, and a last `/` goes.
+    /// Parses a URL. The scheme and host are converted to lower case, and a trailing `/` is removed.
     ///
     /// # Errors
-    /// What would be right.
+    /// Returns a message that describes the expected form.
     pub fn new(text: &str) -> Result<BaseUrl, String> {
         let (scheme, rest) = text.trim().split_once("://").unwrap_or_default();
         let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
         let scheme = scheme.to_ascii_lowercase();
         let is_plain = rest.bytes().all(|b| b.is_ascii_graphic() && !b"?#<>\"\\".contains(&b)) && !host.contains('@');
         if !matches!(&*scheme, "http" | "https") || host.is_empty() || !is_plain || text.len() > TEXT_MAX {
-            return Err(format!("{text:?} is no URL such as https://HOST:PORT, without a user, a query or spaces"));
+            return Err(format!(
+                "{text:?} is not a valid URL; write https://HOST:PORT, without a user, a query or spaces"
+            ));
         }
         Ok(BaseUrl(format!("{scheme}://{}{}", host.to_ascii_lowercase(), path.trim_end_matches('/'))))
     }
 
-    /// As text.
+    /// Returns the URL as a string.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// True if something follows the host.
+    /// True if the URL has a path after the host.
     pub fn has_path(&self) -> bool {
         self.0.matches('/').count() > 2
     }

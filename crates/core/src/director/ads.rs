@@ -1,21 +1,22 @@
-//! The table of ads: the greatest one of each name, and when it was last heard.
+//! The table of advertisements. For each service name it holds the newest ad and when that was last received.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Ad, BaseUrl, PageEntry, Prefix};
 use crate::{id::ServiceName, moment::Moment};
 
-/// An ad, as a director holds it.
+/// An advertisement as stored by a director.
 #[derive(Debug)]
 pub struct AdRecord {
-    /// What was said.
+    /// The advertisement.
     pub ad: Ad,
-    /// When any director last heard it, at the earliest.
+    /// A lower bound on when any director last received this ad from its service.
     pub heard: Moment,
     digest: u64,
-    /// The table's number when the ad was replaced, ...
+    /// The table's sequence number when the ad was last replaced.
     changed: u64,
-    /// ... and when there was last something to tell, with what `heard` was then.
+    /// The table's sequence number when this record last had an update for peers, and the value of `heard` at that
+    /// time.
     told: (u64, Moment),
 }
 
@@ -25,25 +26,25 @@ impl AdRecord {
     }
 }
 
-/// Why an ad is not taken.
+/// Why an advertisement is rejected.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum AdRefusal {
-    /// The same process has said something later, under that generation.
+    /// The same process has already sent a newer ad, with this generation.
     Older(u64),
-    /// Another process has the name, at that URL.
+    /// Another process, at this URL, is using the name.
     NameTaken(BaseUrl),
-    /// Its URL is a director's.
+    /// The ad's URL points to a director, which would cause a redirect loop.
     Circles,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Ads {
     pub(super) records: BTreeMap<ServiceName, AdRecord>,
-    /// Who serves each path.
+    /// The services that serve each path prefix.
     pub(super) by_prefix: BTreeMap<Prefix, BTreeSet<ServiceName>>,
-    /// Who holds flows.
+    /// The services that hold flows, that is, Tenure nodes.
     pub(super) nodes: BTreeSet<ServiceName>,
-    /// Rises whenever there is something to tell.
+    /// The table's sequence number, which increases whenever there is an update for peers.
     pub(super) number: u64,
 }
 
@@ -57,11 +58,11 @@ impl Ads {
                     ad.generation = ad.generation.saturating_add(u64::from(ad != held.ad));
                 }
             } else if ad.started <= held.ad.started {
-                // Two that have both withdrawn would replace each other for ever.
+                // Also reject the ad if both have withdrawn, or the two would keep replacing each other.
                 if held.is_heard(now) && (held.ad.offers() || !ad.offers()) {
                     return Err(AdRefusal::NameTaken(held.ad.url.clone()));
                 }
-                // A silent ad shadows nobody, so a wrong clock costs one `ttl`.
+                // An expired ad does not block a new process, so a wrong clock causes a delay of at most one `ttl`.
                 ad.started = held.ad.started.saturating_add(1);
             }
             if ad != held.ad && (ad.started, ad.generation) <= (held.ad.started, held.ad.generation) {
@@ -72,15 +73,16 @@ impl Ads {
         Ok(())
     }
 
-    /// A greater ad replaces, the same one is heard again, a lesser one is nothing. False if the ad is needed, because
-    /// it was forgotten here.
+    /// Merges an ad into the table. A newer ad replaces the stored one, the same ad refreshes it, and an older ad is
+    /// ignored. Returns false if only a digest was given and this director no longer has the ad.
     pub(super) fn merge(&mut self, name: ServiceName, digest: u64, heard: Moment, ad: Option<Ad>) -> bool {
         let held = self.records.get_mut(&name);
         match (ad.filter(|ad| held.as_ref().is_none_or(|held| *ad > held.ad)), held) {
             (Some(ad), _) => self.replace(name, ad, heard),
             (None, Some(held)) if held.digest == digest => {
                 held.heard = held.heard.max(heard);
-                // Less would go round and round; more would let a live service fall silent elsewhere.
+                // Pass a refresh on to peers once per sixth of the `ttl`. A smaller step would circulate endlessly, and
+                // a larger one could let a live service expire on other directors.
                 if held.heard.since(held.told.1) >= held.ad.ttl.0 / 6 {
                     self.number += 1;
                     held.told = (self.number, held.heard);
@@ -92,7 +94,7 @@ impl Ads {
         true
     }
 
-    /// What there is to tell since that number.
+    /// Returns the updates since the sequence number `number`.
     pub(super) fn after(&self, now: Moment, number: u64) -> Vec<PageEntry> {
         let entry = |(name, it): (&ServiceName, &AdRecord)| {
             PageEntry(

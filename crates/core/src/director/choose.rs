@@ -1,4 +1,4 @@
-//! Where a client is sent. Directors that know the same choose the same.
+//! Chooses the service that a client is redirected to. Directors with the same data make the same choice.
 
 use std::{cmp::Reverse, time::Duration};
 
@@ -8,37 +8,38 @@ use crate::{
     moment::{Dice, Moment},
 };
 
-/// What a director knows of a path or a flow.
+/// The result of looking up a path or a flow.
 #[derive(PartialEq, Eq, Debug)]
 pub enum Choice<'d> {
-    /// These have it, the best first. Never empty.
+    /// The services that offer it, best first. Never empty.
     Found(Vec<(&'d ServiceName, &'d Ad)>),
-    /// That one has it, and is not offered.
+    /// This service has it, but is not currently offered to clients.
     Withheld(&'d ServiceName, Withheld<'d>),
-    /// It cannot say.
+    /// The director does not have enough information to decide.
     Unknown,
-    /// Nobody has it.
+    /// No service has the path.
     Nowhere,
 }
 
-/// Why a service is not offered.
+/// Why a service is not offered to clients.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Withheld<'d> {
-    /// It is taken out for so much longer, for that reason.
+    /// The service is in a downtime. Contains the remaining time and the reason.
     Downtime(Duration, &'d str),
-    /// It was last heard so long ago.
+    /// The service's advertisement has expired. Contains the time since it was last received.
     Silent(Duration),
 }
 
 impl Director {
-    /// The longest prefix that somebody serves; among several the greatest hash of name and path, so that a path stays
-    /// with its service while others come and go.
+    /// Chooses the services for a path by longest matching prefix. Several services with that prefix are ranked by a
+    /// hash of name and path (rendezvous hashing), so that a path stays with its service while others come and go.
     pub fn choose(&self, now: Moment, path: &str) -> Choice<'_> {
         let path = normalized(path);
         for prefix in std::iter::successors(Some(&*path), |path| Some(path.rsplit_once('/')?.0)) {
             let mut names: Vec<&ServiceName> = self.ads.by_prefix.get(prefix).into_iter().flatten().collect();
             names.sort_by_cached_key(|name| Reverse(Dice::from_seed(0).fork(&path).fork(name.as_str()).roll()));
-            // A shorter prefix would answer 404 for what is only away, and take its uploads.
+            // Do not fall back to a shorter prefix. That service would respond with 404 for data that is only
+            // temporarily unavailable, and would accept uploads meant for the other service.
             if let Some(choice) = self.offered(now, &names) {
                 return choice;
             }
@@ -46,8 +47,8 @@ impl Director {
         if self.is_settled(now) { Choice::Nowhere } else { Choice::Unknown }
     }
 
-    /// The greatest token among the nodes that are heard. A flow that nobody names may be suspended or on its way, so
-    /// it is never [`Choice::Nowhere`].
+    /// Chooses the live node that advertises the flow with the highest fencing token. Never returns
+    /// [`Choice::Nowhere`], because a flow that no node advertises may be suspended or moving.
     pub fn holder(&self, now: Moment, flow: &FlowId) -> Choice<'_> {
         let token = |name: &ServiceName| self.ads.records[name].ad.flows.get(flow);
         let mut names: Vec<&ServiceName> = self.ads.nodes.iter().filter(|name| token(name).is_some()).collect();
@@ -55,7 +56,7 @@ impl Director {
         self.offered(now, &names).unwrap_or(Choice::Unknown)
     }
 
-    /// Why that service is not offered, if it is not.
+    /// Returns why the service is not offered to clients, or `None` if it is.
     pub fn withheld(&self, now: Moment, name: &ServiceName) -> Option<Withheld<'_>> {
         let silent = self.ads.records.get(name).filter(|record| !record.is_heard(now));
         let downtime = self.downtimes.of(now, name).map(|(left, reason)| Withheld::Downtime(left, reason));

@@ -1,5 +1,6 @@
-//! Services that people have taken out. Nobody repeats that, so an ended downtime is remembered until it would have
-//! ended: a director that was away would bring it back.
+//! Downtimes, with which an operator takes a service out of rotation. Unlike an advertisement, a downtime is sent only
+//! once. A downtime that is ended early is therefore remembered until its original end, or a director that was offline
+//! would bring it back.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -8,21 +9,21 @@ use serde::{Deserialize, Serialize};
 use super::FORGET_AFTER;
 use crate::{id::ServiceName, moment::Moment};
 
-/// The longest one: a year.
+/// Maximum length of a downtime: one year.
 pub const DOWNTIME_MAX: Duration = Duration::from_secs(8760 * 3600);
 
-/// A downtime, as of some moment.
+/// A downtime, with its durations relative to the moment at which it was sent or stored.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Downtime {
-    /// Whose.
+    /// The service that is in downtime.
     pub service: ServiceName,
-    /// A number, and the director that gave it. The greater one wins.
+    /// A sequence number and the ID of the director that assigned it. The higher rank wins a conflict.
     pub rank: (u64, u64),
-    /// How long it still lasts.
+    /// Time until the downtime ends, in milliseconds.
     pub left_ms: u64,
-    /// How long it is still remembered.
+    /// Time until the downtime is forgotten, in milliseconds.
     pub kept_ms: u64,
-    /// For people.
+    /// The reason that the operator gave.
     pub reason: String,
 }
 
@@ -73,12 +74,13 @@ impl Downtimes {
         self.held.iter().map(told).collect()
     }
 
-    /// How long the service is still out, and why.
+    /// Returns the remaining time and the reason of the service's downtime, if it is in one.
     pub(super) fn of(&self, now: Moment, service: &ServiceName) -> Option<(Duration, &str)> {
         self.held.get(service).filter(|held| now < held.ends).map(|held| (held.ends.since(now), &*held.reason))
     }
 
-    /// True if an ad that was heard then is still kept. Through a downtime it is, so that clients are told of that.
+    /// Whether to keep an ad that was last received at `last_seen`. An ad is kept throughout a downtime, so that
+    /// clients can be told about the downtime.
     pub(super) fn keeps(&self, now: Moment, service: &ServiceName, heard: Moment) -> bool {
         now.since(heard) < FORGET_AFTER || self.of(now, service).is_some()
     }

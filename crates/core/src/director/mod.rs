@@ -1,8 +1,9 @@
-//! A director: it hears services, asks the other directors what is new, and says where a path or a flow is.
+//! The director. It receives advertisements from services, polls the other directors for updates, and looks up which
+//! service has a path or a flow.
 //!
-//! Nothing is agreed on. Ads have one order, the greater one wins wherever two meet, and everything is repeated until
-//! it is right. Times travel as ages, so no two clocks are compared; an age needs room before `now`, so the clock that
-//! is handed in must not begin near zero.
+//! Directors do not use consensus. Ads are totally ordered, the greater one wins every merge, and state is re-sent
+//! until all directors converge. Times are exchanged as ages, so clocks are never compared. An age is subtracted from
+//! `now`, so the clock passed in must not start near zero.
 
 mod ad;
 mod ads;
@@ -25,14 +26,15 @@ pub use prefix::Prefix;
 use self::{ads::Ads, downtimes::Downtimes};
 use crate::{id::ServiceName, moment::Moment};
 
-/// What nobody has heard for so long is forgotten, by all at about the same time. So there are no tombstones.
+/// An ad or a director that has not been seen for this long is forgotten. All directors do so at about the same time,
+/// so no tombstones are needed.
 pub const FORGET_AFTER: Duration = Duration::from_secs(3600);
-/// A director that has listened for so long has heard every service.
+/// After running for this long, a director has received an advertisement from every live service.
 pub const SETTLE_AFTER: Duration = Duration::from_secs(15);
-/// A process that had no tick for so long has slept, and begins anew.
+/// If there was no tick for this long, the process was probably suspended and must warm up again.
 const SLEPT: Duration = Duration::from_secs(10);
 
-/// One life of one director.
+/// The state of one director process.
 #[derive(Debug)]
 pub struct Director {
     id: u64,
@@ -40,28 +42,28 @@ pub struct Director {
     ads: Ads,
     downtimes: Downtimes,
     peers: DirectorSet,
-    /// From when on what it does not know is not there.
+    /// The end of the warm-up. From then on, a path that this director does not know does not exist.
     settles: Moment,
     ticked: Moment,
     swept: Moment,
 }
 
 impl Director {
-    /// One that knows nothing yet. `id` is random, and `url` is where others reach it.
+    /// Creates a director with no data. `id` must be random, and `url` is the address at which others reach it.
     pub fn new(now: Moment, id: u64, url: BaseUrl) -> Director {
         let (ads, downtimes, peers) = Default::default();
         Director { id, url, ads, downtimes, peers, settles: now.after(SETTLE_AFTER), ticked: now, swept: now }
     }
 
-    /// These are asked for as long as they are configured.
+    /// Sets the configured peers, which are polled for as long as they stay configured.
     pub fn configure(&mut self, urls: &[BaseUrl]) {
         self.peers.configure(urls);
     }
 
-    /// A service speaks for itself.
+    /// Processes an advertisement received directly from a service.
     ///
     /// # Errors
-    /// Why the ad is not taken.
+    /// Returns the reason if the ad is rejected.
     pub fn hear(&mut self, now: Moment, name: ServiceName, ad: Ad) -> Result<(), AdRefusal> {
         if ad.url.is_below(&self.url) || self.peers.urls().any(|director| ad.url.is_below(director)) {
             return Err(AdRefusal::Circles);
@@ -69,28 +71,29 @@ impl Director {
         self.ads.hear(now, name, ad)
     }
 
-    /// Takes a service out for that long from now; zero ends its downtime. `hint` is the time of day: it ranks this word
-    /// above earlier ones that this director has not heard of.
+    /// Starts a downtime of length `span` for a service; a zero `span` ends its downtime. `hint` is the wall-clock
+    /// time, which ranks this change above earlier ones that this director has not seen.
     pub fn set_downtime(&mut self, now: Moment, name: ServiceName, span: Duration, reason: String, hint: u64) {
         self.downtimes.set(now, name, span, reason, (hint, self.id));
     }
 
-    /// The downtimes, as they are told to others and written down; ended ones, too.
+    /// Returns all downtimes, including ended ones, in the form in which they are sent to peers and stored.
     pub fn downtimes(&self, now: Moment) -> Vec<Downtime> {
         self.downtimes.told(now)
     }
 
-    /// Rises with each change of a downtime.
+    /// Returns a counter that increases with every change to a downtime.
     pub fn downtimes_version(&self) -> u64 {
         self.downtimes.version
     }
 
-    /// Takes in downtimes that were written down at that moment.
+    /// Restores downtimes that were stored at the moment `written`.
     pub fn restore(&mut self, written: Moment, downtimes: Vec<Downtime>) {
         self.downtimes.merge(written, downtimes);
     }
 
-    /// Who is to be asked what now. Each question ends in [`Director::merge`] or [`Director::failed`].
+    /// Advances time and returns the sync requests to send now. The caller must finish each with [`Director::merge`] or
+    /// [`Director::failed`].
     pub fn tick(&mut self, now: Moment) -> Vec<(BaseUrl, Question)> {
         if now.since(self.ticked) > SLEPT {
             self.settles = now.after(SETTLE_AFTER);
@@ -105,7 +108,8 @@ impl Director {
         due.map(|(url, after)| (url, Question { who: self.id, url: self.url.clone(), after })).collect()
     }
 
-    /// What is new for the caller. None if that is another director with this one's URL: the two would never meet.
+    /// Responds to a sync request with the updates that the caller lacks. Returns `None` if the caller is a different
+    /// director with this one's URL, because the two could never synchronise.
     pub fn page(&mut self, now: Moment, question: Question) -> Option<SyncPage> {
         let upto = Bookmark { of: self.id, ads: self.ads.number, downtimes: self.downtimes.version };
         let after = if question.who == self.id {
@@ -114,7 +118,7 @@ impl Director {
             return None;
         } else {
             self.peers.called_by(now, question.url);
-            // Numbers belong to one life of one director.
+            // A bookmark is valid only for the director process that issued it.
             question.after.filter(|after| after.of == self.id).unwrap_or_default()
         };
         Some(SyncPage {
@@ -127,8 +131,8 @@ impl Director {
         })
     }
 
-    /// Takes in the answer to the question to `from`. Its ages count from that question, or each slow hop would make a
-    /// dead service younger.
+    /// Merges the response to a sync request sent to `from`. Its ages are counted from when the request was sent, or
+    /// every slow hop would make a dead service look more recently seen.
     pub fn merge(&mut self, now: Moment, from: &BaseUrl, page: SyncPage) {
         let Some(asked) = self.peers.asked(from) else { return };
         if page.upto.of == self.id {
@@ -151,27 +155,27 @@ impl Director {
         }
     }
 
-    /// The question to `url` has no answer. True if the one before had.
+    /// Records that the sync request to `url` failed. Returns true for the first failure in a row.
     pub fn failed(&mut self, now: Moment, url: &BaseUrl) -> bool {
         self.peers.failed(now, url)
     }
 
-    /// True while a question is under way.
+    /// True while any sync request is in flight.
     pub fn is_asking(&self) -> bool {
         self.peers.urls().any(|url| self.peers.asked(url).is_some())
     }
 
-    /// True if it may say that something is not there.
+    /// True if the director knows all services, and may therefore report that a path does not exist.
     pub fn is_settled(&self, now: Moment) -> bool {
         now >= self.settles && now.since(self.ticked) <= SLEPT
     }
 
-    /// Itself first, then the others, each with how long ago anybody heard it.
+    /// Returns this director followed by its peers, each with the time since any director last saw it.
     pub fn directors(&self, now: Moment) -> impl Iterator<Item = (&BaseUrl, Duration)> {
         std::iter::once((&self.url, Duration::ZERO)).chain(self.peers.heard(now))
     }
 
-    /// Every service that it knows, offered or not.
+    /// Returns every known service, whether or not it is offered to clients.
     pub fn ads(&self) -> impl Iterator<Item = (&ServiceName, &AdRecord)> {
         self.ads.records.iter()
     }

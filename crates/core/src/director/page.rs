@@ -1,50 +1,51 @@
-//! What directors say to each other.
+//! The messages with which directors synchronise.
 
 use serde::{Deserialize, Serialize};
 
 use super::{Ad, BaseUrl, Downtime};
 use crate::id::ServiceName;
 
-/// What is new?
+/// A request for the changes that the caller has not seen yet.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Question {
-    /// The id of the caller, by which it knows itself under any name.
+    /// The caller's ID, which lets a director recognise its own request under any host name.
     pub who: u64,
-    /// Where it is reached.
+    /// The URL at which the caller can be reached.
     pub url: BaseUrl,
-    /// What it has already.
+    /// The bookmark of the changes that the caller already has.
     pub after: Option<Bookmark>,
 }
 
-/// How far a director's changes are known.
+/// A position in one director's sequence of changes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Bookmark {
-    /// Whose numbers these are.
+    /// The ID of the director that issued this bookmark.
     pub of: u64,
-    /// The last change of an ad.
+    /// The sequence number of the last change to an ad.
     pub ads: u64,
-    /// The last change of a downtime.
+    /// The sequence number of the last change to a downtime.
     pub downtimes: u64,
 }
 
-/// The answer.
+/// The response to a sync request.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct SyncPage {
-    /// The own URL of the director that answers.
+    /// The URL of the responding director.
     pub url: BaseUrl,
-    /// For the next question.
+    /// The bookmark to send with the next request.
     pub upto: Bookmark,
-    /// Whether it knows every service.
+    /// Whether the responding director has finished its warm-up, and so knows every service.
     pub is_settled: bool,
-    /// The ads that changed, or were heard again.
+    /// The ads that changed or were refreshed.
     pub ads: Vec<PageEntry>,
-    /// All downtimes, if one has changed.
+    /// All downtimes if any has changed, and otherwise none.
     pub downtimes: Vec<Downtime>,
-    /// The directors that it knows, and how many milliseconds ago each was heard.
+    /// The directors known to the responder, each with the time since it was last seen, in milliseconds.
     pub directors: Vec<(BaseUrl, u64)>,
 }
 
-/// A service, its ad's digest, how many milliseconds ago it was heard, and the ad if that has changed. Without names,
-/// because nearly all bytes between directors are these.
+/// A service's name, its ad's digest, the time since the ad was last received in milliseconds, and the ad itself if it
+/// has changed. This is a tuple without field names, because these entries make up nearly all traffic between
+/// directors.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct PageEntry(pub ServiceName, pub u64, pub u64, pub Option<Ad>);

@@ -1,28 +1,29 @@
-//! The directors that somebody knows. None is forgotten because it fails: a set that shrinks by failure ends in an
-//! outage. It is only asked less often.
+//! The set of known directors. A director that fails is polled less often but is never removed for that, because a set
+//! that shrinks on failures would eventually cause an outage.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use super::{BaseUrl, Bookmark, FORGET_AFTER};
 use crate::moment::Moment;
 
-/// How often a director asks each other one.
+/// Interval at which a director polls each of its peers.
 pub const ASK_EVERY: Duration = Duration::from_secs(1);
-/// A second name of a director may come to mean another one.
+/// Interval for polling an alias of a known director. The alias may later resolve to a different director.
 const ALIAS_EVERY: Duration = Duration::from_secs(60);
-/// The pause after failures doubles up to this.
+/// Maximum backoff after failed requests. The delay doubles up to this.
 const PAUSE_MAX: Duration = Duration::from_secs(8);
 
-/// For directors and for services alike: configured ones stay, learned ones for an hour after anybody heard them.
+/// The directors known to a director or to a service. Configured ones are always kept; discovered ones are kept for an
+/// hour after they were last seen.
 #[derive(Debug, Default)]
 pub struct DirectorSet(BTreeMap<BaseUrl, Peer>);
 
 #[derive(Debug, Default)]
 struct Peer {
     is_configured: bool,
-    /// When anybody heard a director whose own URL this is.
+    /// When a director with this as its own URL was last seen, directly or through a peer.
     heard: Option<Moment>,
-    /// When the question went out that is under way.
+    /// When the request in flight was sent, if there is one.
     asked: Option<Moment>,
     due: Moment,
     failures: u32,
@@ -30,19 +31,19 @@ struct Peer {
 }
 
 impl DirectorSet {
-    /// These are the configured ones from now on.
+    /// Replaces the set of configured directors.
     pub fn configure(&mut self, urls: &[BaseUrl]) {
         self.0.values_mut().for_each(|peer| peer.is_configured = false);
         urls.iter().for_each(|url| self.0.entry(url.clone()).or_default().is_configured = true);
     }
 
-    /// Somebody heard that director then.
+    /// Records that the director at `url` was seen at the given time.
     pub fn learn(&mut self, url: BaseUrl, heard: Moment) {
         let peer = self.0.entry(url).or_default();
         peer.heard = peer.heard.max(Some(heard));
     }
 
-    /// Drops those that nobody has heard for an hour.
+    /// Drops the discovered directors that have not been seen for an hour.
     pub fn forget(&mut self, now: Moment) {
         self.0.retain(|_, peer| {
             peer.heard = peer.heard.filter(|heard| now.since(*heard) < FORGET_AFTER);
@@ -50,17 +51,17 @@ impl DirectorSet {
         });
     }
 
-    /// Everything that is called, second names included.
+    /// Returns all URLs that are polled, including aliases.
     pub fn urls(&self) -> impl Iterator<Item = &BaseUrl> {
         self.0.keys()
     }
 
-    /// The directors by their own URLs, and how long ago each was heard.
+    /// Returns each director's own URL and the time since it was last seen.
     pub fn heard(&self, now: Moment) -> impl Iterator<Item = (&BaseUrl, Duration)> {
         self.0.iter().filter_map(move |(url, peer)| Some((url, now.since(peer.heard?))))
     }
 
-    /// Who asks is back, whatever became of the last questions to it.
+    /// Records an incoming request from `url`. This shows that the peer is up, so any backoff ends.
     pub(super) fn called_by(&mut self, now: Moment, url: BaseUrl) {
         let peer = self.0.entry(url).or_default();
         peer.heard = Some(now);
@@ -69,7 +70,7 @@ impl DirectorSet {
         }
     }
 
-    /// Who is asked now; one question at a time each.
+    /// Returns the peers to poll now. Each peer has at most one request in flight.
     pub(super) fn due(&mut self, now: Moment) -> Vec<(BaseUrl, Option<Bookmark>)> {
         self.forget(now);
         let ask = |(url, peer): (&BaseUrl, &mut Peer)| {
@@ -83,13 +84,14 @@ impl DirectorSet {
         self.0.get(url)?.asked
     }
 
-    /// A second name rests while its director answers under its `own`.
+    /// Records a response from `url`. An alias is polled less often while its director responds under its `own` URL.
     pub(super) fn answered(&mut self, url: &BaseUrl, own: &BaseUrl, bookmark: Option<Bookmark>) {
         let is_spare = url != own && self.0.get(own).is_some_and(|peer| peer.failures == 0 && peer.bookmark.is_some());
         self.rest(url, if is_spare { ALIAS_EVERY } else { ASK_EVERY }, bookmark);
     }
 
-    /// It may be the name that all directors share, and the only way to the others.
+    /// Records that `url` resolved to this director. It is still polled, because it may be a name shared by all
+    /// directors and the only way to find the others.
     pub(super) fn is_oneself(&mut self, url: &BaseUrl) {
         let is_alone = self.0.values().all(|peer| peer.heard.is_none());
         self.rest(url, if is_alone { PAUSE_MAX } else { ALIAS_EVERY }, None);
@@ -103,7 +105,7 @@ impl DirectorSet {
         }
     }
 
-    /// True for the first failure in a row.
+    /// Records a failed request and backs off. Returns true for the first failure in a row.
     pub(super) fn failed(&mut self, now: Moment, url: &BaseUrl) -> bool {
         let Some(peer) = self.0.get_mut(url) else { return false };
         (peer.asked, peer.due) = (None, now.after(PAUSE_MAX.min(ASK_EVERY * (1 << peer.failures.min(8)))));

@@ -1,4 +1,4 @@
-//! Paths, compared by whole segments and whatever their percent-encoding.
+//! Path prefixes, which are compared by complete segments and regardless of percent-encoding.
 
 use std::{
     borrow::{Borrow, Cow},
@@ -8,35 +8,39 @@ use std::{
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 use serde::{Deserialize, Serialize};
 
-/// What a director answers itself.
+/// The paths that a director serves itself.
 const RESERVED: [&str; 4] = ["/v1", "/healthz", "/readyz", "/metrics"];
 const LENGTH_MAX: usize = 1024;
 /// Everything but the unreserved characters of RFC 3986.
 const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
-/// A path with everything below it, in its one spelling. The root is empty within.
+/// A path and everything below it, in normalised form. The root is stored as the empty string.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Prefix(String);
 
 impl Prefix {
-    /// Reads one.
+    /// Parses and normalises a prefix.
     ///
     /// # Errors
-    /// What would be right.
+    /// Returns a message if the path is malformed or reserved.
     pub fn new(text: &str) -> Result<Prefix, String> {
         let path = normalized(text.trim_end_matches('/'));
         let is_odd = path.split('/').skip(1).any(|segment| matches!(segment, "" | "." | ".." | "%2A"));
         if !text.starts_with('/') || is_odd || path.len() > LENGTH_MAX {
-            return Err(format!("{text:?} is no path such as /data/eu, which stands for all below it, too"));
+            return Err(format!(
+                "{text:?} is not a valid path; write one such as /data/eu, which also covers everything below it"
+            ));
         }
         match RESERVED.iter().find(|own| is_below(&path, own)) {
-            Some(own) => Err(format!("{text:?} cannot be served: directors answer {own} themselves")),
+            Some(own) => {
+                Err(format!("{text:?} cannot be served, because {own} is reserved for the directors' own endpoints"))
+            }
             None => Ok(Prefix(path)),
         }
     }
 
-    /// True if it is the other one, or lies below it.
+    /// True if this prefix equals `other` or is below it.
     pub fn is_below(&self, other: &Prefix) -> bool {
         is_below(&self.0, &other.0)
     }
@@ -46,7 +50,8 @@ pub(super) fn is_below(path: &str, prefix: &str) -> bool {
     path.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-/// Everything but letters, digits and `-._~` is encoded. An encoded `/` stays one, and parts no segments.
+/// Normalises a path by percent-encoding everything except letters, digits and `-._~`. An encoded `/` stays encoded and
+/// does not separate segments.
 pub(super) fn normalized(path: &str) -> String {
     let segments = path.split('/').map(|segment| {
         let bytes: Cow<'_, [u8]> = percent_decode_str(segment).into();

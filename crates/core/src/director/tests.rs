@@ -1,4 +1,4 @@
-//! What the simulator meets too seldom, or not at all.
+//! Tests of cases that the simulator reaches rarely or never.
 
 use super::*;
 
@@ -18,7 +18,7 @@ fn ad(host: &str, serves: &[&str]) -> Ad {
     Ad::new(url(host), serves.iter().map(|path| Prefix::new(path).unwrap()).collect())
 }
 
-/// Two directors, of which the second is told of the first.
+/// Returns two directors. The second is configured with the first as its peer.
 fn pair() -> (Director, Director) {
     let mut second = Director::new(at(0), 2, url("d2"));
     second.configure(&[url("d1")]);

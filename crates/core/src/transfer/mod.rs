@@ -1,7 +1,8 @@
-//! Transfers of Data Plane Signaling: flows that a control plane starts, suspends and ends.
+//! Data Plane Signaling transfers: flows that a control plane starts, suspends and terminates.
 //!
-//! A transfer stands within its flow's record, so neither exists without the other, and its state is what is desired of
-//! the flow. Calls are judged by that; what is *reached* follows from the flow's stop record.
+//! A transfer is stored inside its flow's record, so neither exists without the other. Its desired state is the flow's
+//! desired state, and requests are validated against that. The state that it has *reached* is derived from the flow's
+//! stop record.
 
 pub mod notifications;
 pub mod profile;
@@ -16,40 +17,41 @@ use crate::{
     record::{Desired, Flow, StopRecord},
 };
 
-/// What the ids of their flows begin with.
+/// The prefix of the ID of every transfer's flow.
 pub const ID_PREFIX: &str = "dps.";
-/// So many transfers that have ended are kept.
+/// Maximum number of ended transfers that are kept.
 pub const ENDED_KEPT: usize = 10_000;
 
 /// A transfer's records at one revision.
 #[derive(Clone, Copy, Debug)]
 pub struct FoundTransfer<'r> {
-    /// Its flow.
+    /// The transfer's flow.
     pub flow: &'r Flow,
-    /// When that was written.
+    /// The revision at which the flow's record was last written.
     pub at: Revision,
-    /// Itself.
+    /// The transfer.
     pub transfer: &'r Transfer,
     verdict: Option<&'r StopRecord>,
 }
 
 impl<'r> FoundTransfer<'r> {
-    /// None if the flow is no transfer.
+    /// Extracts the transfer from a flow's records. Returns `None` if the flow is not a transfer.
     pub fn of(records: Records<'r>) -> Option<FoundTransfer<'r>> {
         let (flow, verdict) = (&*records.flow.value, records.verdict.map(|verdict| &verdict.value));
-        // A stop record outlives its flow, and a person's flow may have had this id.
+        // Ignore a stop record that is older than this flow. Stop records outlive their flows, and a user's flow may
+        // have had the same ID.
         let verdict = verdict.filter(|verdict| verdict.generation >= records.flow.created);
         Some(FoundTransfer { flow, at: records.flow.modified, transfer: flow.transfer.as_deref()?, verdict })
     }
 
-    /// Every transfer of a cluster.
+    /// Returns every transfer in the cluster.
     pub fn all(state: &'r ClusterState) -> impl Iterator<Item = (Records<'r>, FoundTransfer<'r>)> {
-        let first = FlowId::new(ID_PREFIX).expect("the prefix is an id itself");
+        let first = FlowId::new(ID_PREFIX).expect("the prefix is itself a valid flow ID");
         let ids = state.flows.range(first..).map(|(id, _)| id).take_while(|id| id.as_str().starts_with(ID_PREFIX));
         ids.filter_map(|id| Records::find(state, id)).filter_map(|records| Some((records, FoundTransfer::of(records)?)))
     }
 
-    /// What is asked of it.
+    /// Returns the state that has been requested for the transfer.
     pub fn desired(&self) -> TransferState {
         match self.flow.desired {
             Desired::Run => self.transfer.reached,
@@ -59,20 +61,20 @@ impl<'r> FoundTransfer<'r> {
         }
     }
 
-    /// What is true of it.
+    /// Returns the state that the transfer has actually reached.
     pub fn reached(&self) -> TransferState {
         let answers =
             |it: &StopRecord| Some(it.outcome) == self.flow.desired.outcome() && it.generation > self.transfer.since;
         if self.verdict.is_some_and(answers) { self.desired() } else { self.transfer.reached }
     }
 
-    /// Its record once the control plane knows of its end.
+    /// Returns the flow's record, updated to show that the control plane has been notified of the transfer's end.
     pub fn notified(&self) -> Flow {
         Flow { transfer: Some(Box::new(Transfer { notified: true, ..self.transfer.clone() })), ..self.flow.clone() }
     }
 }
 
-/// The transfers that ended before the latest `kept`, and of which nothing is left to do.
+/// Returns the ended transfers that can be deleted: those with no work left, except for the latest `kept`.
 pub fn retired(state: &ClusterState, kept: usize) -> Vec<Records<'_>> {
     let ended = FoundTransfer::all(state)
         .filter(|(records, it)| it.transfer.notified && records.lifecycle(state) == Lifecycle::Stopped);

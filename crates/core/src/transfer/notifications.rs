@@ -1,5 +1,5 @@
-//! Telling a control plane that a transfer is complete. There is no queue: what is complete and not marked as notified is
-//! due, so the next coordinator goes on with the same messages.
+//! Notifies a control plane that a transfer is complete. There is no queue: every completed transfer that is not marked
+//! as notified is due, so the next coordinator continues with the same messages.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -8,33 +8,34 @@ use crate::{
     cluster_state::ClusterState, director::BaseUrl, flow::supervisor::backoff_span, id::FlowId, moment::Moment,
 };
 
-/// A notification can overtake our answer to `start`, and is refused then. After so long a refusal is meant.
+/// How long a rejected notification is retried. A notification can overtake the response to `start`, and is then
+/// rejected temporarily.
 const REFUSED_FOR: Duration = Duration::from_secs(60);
 const AT_ONCE: usize = 32;
 
-/// A message that is due.
+/// A notification that is due to be sent.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Notification {
-    /// The transfer, as its control plane spells it.
+    /// The transfer's ID as given by its control plane.
     pub transfer: String,
-    /// What the message's id is made of: the same with each try.
+    /// The text from which the message ID is derived. It is the same for every attempt.
     pub message: String,
-    /// Where the transfer's own message wanted it.
+    /// The callback URL from the request that created the transfer, if it had one.
     pub callback: Option<BaseUrl>,
 }
 
-/// What became of one try.
+/// The outcome of one delivery attempt.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Delivery {
-    /// 2xx.
+    /// The control plane responded with 2xx.
     Accepted,
-    /// 3xx or 4xx.
+    /// The control plane responded with 3xx or 4xx.
     Refused,
-    /// 5xx, or no answer: it is tried without end.
+    /// The control plane responded with 5xx, or not at all. This is retried indefinitely.
     Failed,
 }
 
-/// The tries of one coordinator.
+/// The delivery attempts made by the current coordinator.
 #[derive(Debug, Default)]
 pub struct NotificationSchedule(BTreeMap<FlowId, Tries>);
 
@@ -47,7 +48,7 @@ struct Tries {
 }
 
 impl NotificationSchedule {
-    /// What is to be sent now. Each ends in [`NotificationSchedule::tried`].
+    /// Returns the notifications to send now. The caller must report each outcome to [`NotificationSchedule::tried`].
     pub fn due(&mut self, now: Moment, state: &ClusterState) -> Vec<(FlowId, Notification)> {
         let (mut before, mut due) = (std::mem::take(&mut self.0), Vec::new());
         let room = AT_ONCE.saturating_sub(before.values().filter(|tries| tries.is_under_way).count());
@@ -69,7 +70,8 @@ impl NotificationSchedule {
         due
     }
 
-    /// True if the transfer is to be marked as notified. If that mark is lost, it is sent once more.
+    /// Records the outcome of an attempt, and returns true if the transfer should be marked as notified. If that mark
+    /// is lost, the notification is sent again.
     pub fn tried(&mut self, now: Moment, flow: &FlowId, delivery: Delivery) -> bool {
         let tries = self.0.entry(flow.clone()).or_default();
         (tries.count, tries.is_under_way) = (tries.count + 1, false);

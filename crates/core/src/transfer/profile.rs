@@ -1,4 +1,5 @@
-//! The operator's half of a transfer's flow. A message brings the other half, and the values that the profile names.
+//! Transfer profiles. A profile is the operator's half of a transfer's flow. The control plane's message supplies the
+//! other half, and the values for the profile's placeholders.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,29 +13,29 @@ use crate::{
     id::FlowId,
 };
 
-/// What every transfer is labelled with.
+/// The labels that every transfer's flow gets.
 const LABELS: [&str; 3] = ["dataset", "agreement", "counterparty"];
 const VALUE_MAX: usize = 1024;
-/// The one profile whose specification allows nothing but https.
+/// The only profile whose specification requires https.
 const HTTPS_ONLY: &str = "https://w3id.org/dspace-sig/profile/http-push";
 
-/// One kind of transfer.
+/// The configuration for one kind of transfer.
 #[derive(Clone, PartialEq, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Profile {
-    /// As provider: a flow document without `id` and `sink`.
+    /// The flow to run as a provider: a flow document without `id` and `sink`.
     pub send: Option<ProfileFlow>,
-    /// As consumer: one without `id` and `source`.
+    /// The flow to run as a consumer: a flow document without `id` and `source`.
     pub receive: Option<ProfileFlow>,
 }
 
-/// A flow document with one end open.
+/// A partial flow document that lacks either its source or its sink.
 #[derive(Clone, PartialEq, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ProfileFlow {
     #[serde(default)]
     labels: BTreeMap<String, String>,
-    /// The operator's own, which no message replaces.
+    /// The operator's own parameters, which a message cannot override.
     #[serde(default)]
     params: BTreeMap<String, Text>,
     source: Option<Source>,
@@ -46,29 +47,30 @@ pub struct ProfileFlow {
     supervision: Supervision,
 }
 
-/// The end towards the other participant.
+/// The end of a transfer's flow that faces the other participant.
 #[derive(Debug)]
 pub enum OpenEnd {
-    /// A provider's.
+    /// A provider's sink, which sends data to the consumer.
     To(HttpSink),
-    /// A consumer's, which takes POSTs with this token.
+    /// A consumer's source, which accepts POST requests with this token.
     From(Secret),
 }
 
-/// Where a message wants the data.
+/// The destination that a message specifies for the data.
 #[derive(Clone, Debug)]
 pub struct PushAddress {
-    /// How it gets there.
+    /// The sink that sends to this address.
     pub sink: HttpSink,
-    /// Beside the URL, which is sealed before its transfer's profile is known.
+    /// Whether the URL uses https. This is stored separately because the URL is sealed before the transfer's profile is
+    /// known.
     pub is_https: bool,
 }
 
 impl PushAddress {
-    /// Its sink, for a transfer of the profile with that name.
+    /// Returns the sink for a transfer that uses the named profile.
     ///
     /// # Errors
-    /// The profile does not allow it.
+    /// Fails if the profile requires https and the address does not use it.
     pub fn sink_in(self, profile: &str) -> Result<HttpSink, String> {
         if profile == HTTPS_ONLY && !self.is_https {
             return Err("dataAddress.endpoint must be https in this profile".to_owned());
@@ -78,10 +80,10 @@ impl PushAddress {
 }
 
 impl Profile {
-    /// The flow of a transfer. `value` has what its message says under a name.
+    /// Builds the flow document of a transfer. `value` looks up a named value in the transfer's message.
     ///
     /// # Errors
-    /// What is wrong with the message, or with the profile.
+    /// Returns a description of the problem with the message or the profile.
     pub fn flow(&self, id: FlowId, end: OpenEnd, value: impl Fn(&str) -> Option<String>) -> Result<Document, String> {
         let (half, side) =
             if matches!(end, OpenEnd::To(_)) { (&self.send, "send") } else { (&self.receive, "receive") };
@@ -93,9 +95,9 @@ impl Profile {
                 (Source { ingest: Some(Ingest { token }), ..Source::default() }, sink)
             }
             _ => {
-                return Err(
-                    "`send` has a source that Tenure opens and no sink; `receive` has a sink and no source".to_owned()
-                );
+                return Err("`send` must have a source other than ingest and no sink; `receive` must have a sink and \
+                    no source"
+                    .to_owned());
             }
         };
         let mut flow = Document { id, labels, params, source, codec, sink, placement, supervision };
@@ -104,7 +106,8 @@ impl Profile {
             flow.source.url().and_then(|url| placeholders(server_of(url)).find(|name| open.contains(*name)))
         {
             return Err(format!(
-                "{{{name}}} would let a message choose the server that the source calls; it may stand in the path or the query"
+                "{{{name}}} would let a message choose the server that the source connects to; use it only \
+                 in the path or the query"
             ));
         }
         for name in open {
@@ -118,7 +121,7 @@ impl Profile {
     }
 }
 
-/// What the flow names and has no value for.
+/// Returns the placeholders and parameter columns that the flow uses but has no value for.
 fn open_names(flow: &Document) -> BTreeSet<String> {
     let talk = flow.source.talk();
     let sent = talk
@@ -135,16 +138,17 @@ fn open_names(flow: &Document) -> BTreeSet<String> {
     texts.flat_map(placeholders).chain(columns).filter(is_open).map(str::to_owned).collect()
 }
 
-/// A URL up to its path.
+/// Returns the part of a URL before its path.
 fn server_of(url: &str) -> &str {
     let host = url.find("://").map_or(0, |at| at + 3);
     &url[..url[host..].find(['/', '?']).map_or(url.len(), |at| host + at)]
 }
 
-/// A line break would be a second command to the upstream, and `..` another path.
+/// Validates a value from an external caller. A line break could inject a second command to the upstream, and `..`
+/// could select another path.
 fn strangers(name: &str, value: Option<String>) -> Result<String, String> {
     let value =
-        value.ok_or_else(|| format!("metadata has no text or number under {name:?}, which the profile needs"))?;
+        value.ok_or_else(|| format!("metadata has no string or number under {name:?}, which the profile requires"))?;
     if value.contains(char::is_control) || value == ".." || value.len() > VALUE_MAX {
         return Err(format!(
             "the value of {name:?} has a control character, is `..`, or is longer than {VALUE_MAX} bytes"

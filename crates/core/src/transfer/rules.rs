@@ -1,5 +1,6 @@
-//! What a control plane's call does. A server reads, decides and commits until it has an answer; a race, an election and
-//! a lost answer are one case, in which the call finds itself by its message's id.
+//! The rules for handling a control plane's request. A server reads, decides and commits in a loop until it has a
+//! response. A race, an election and a lost response are all handled the same way: the request recognises its own
+//! earlier effect by its message ID.
 
 use super::{
     FoundTransfer, Transfer,
@@ -17,78 +18,79 @@ use crate::{
     record::{Desired, Flow},
 };
 
-/// So many messages are remembered.
+/// Maximum number of message IDs remembered per transfer.
 const ANSWERED_MAX: usize = 8;
 
-/// One call.
+/// One request from a control plane.
 #[derive(Clone, Debug)]
 pub struct Signal {
-    /// What its repeats have in common; none if the message has no id.
+    /// The message ID, which is the same in every retry. `None` if the message has no ID.
     pub message: Option<String>,
-    /// What it wants.
+    /// The requested operation.
     pub verb: Verb,
 }
 
-/// What a call wants. What is wrong with a message counts only if it is no repeat: settings and names may have changed.
+/// The operation that a request asks for. A validation error is carried along and reported only if the request is not a
+/// retry, because settings and names may have changed since the original.
 #[derive(Clone, Debug)]
 pub enum Verb {
-    /// `prepare` or `start`, with the digest of its content.
+    /// `prepare` or `start`, with the digest of the message's content.
     Create(String, Result<Box<NewTransfer>, String>),
-    /// The provider has begun.
+    /// The provider has started sending.
     Started,
-    /// Stop for now.
+    /// Suspend the transfer.
     Suspend,
-    /// Go on, perhaps to another address.
+    /// Resume the transfer, optionally to a new address.
     Resume(Option<Result<PushAddress, String>>),
-    /// Stop for good.
+    /// Stop the transfer permanently.
     Terminate,
     /// The other side has sent everything.
     Completed,
-    /// Change nothing.
+    /// Report the transfer's state without changing it.
     Status,
 }
 
-/// What a transfer is made of.
+/// The data needed to create a transfer.
 #[derive(Clone, Debug)]
 pub struct NewTransfer {
-    /// See [`Transfer::id`].
+    /// The transfer's ID as given by the control plane; see [`Transfer::id`].
     pub id: String,
-    /// The name of its profile.
+    /// The name of the transfer's profile.
     pub profile: String,
-    /// See [`Transfer::callback`].
+    /// The URL for notifications; see [`Transfer::callback`].
     pub callback: Option<BaseUrl>,
-    /// Its flow.
+    /// The document of the transfer's flow.
     pub document: Document,
 }
 
-/// What to do next.
+/// The next step in handling a request.
 #[derive(Clone, PartialEq, Debug)]
 pub enum SignalDecision {
-    /// Write this over what was read, and look again.
+    /// Replace the record that was read with this one, and then decide again.
     Commit(Box<Flow>),
-    /// A stop is under way.
+    /// Wait, because a stop is in progress.
     Wait,
-    /// Success.
+    /// Respond with success and this state.
     Answer(TransferState),
 }
 
-/// Why a call is refused, for good.
+/// Why a request is permanently rejected.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Denial {
     /// There is no such transfer.
     Unknown,
-    /// Something else has the id.
+    /// Another flow or transfer already has the ID.
     Taken,
-    /// The call does not fit that state.
+    /// The request is not allowed in this state.
     NotIn(TransferState),
-    /// The message is wrong.
+    /// The message is invalid.
     Invalid(String),
 }
 
-/// Decides on a call, by one read of its flow's records.
+/// Decides how to handle a request, based on one read of its flow's records.
 ///
 /// # Errors
-/// Why it is refused.
+/// Returns the reason if the request is rejected.
 pub fn decide(records: Option<Records<'_>>, signal: &Signal) -> Result<SignalDecision, Denial> {
     let found = match (records.map(FoundTransfer::of), &signal.verb) {
         (Some(Some(found)), _) => found,
@@ -121,7 +123,8 @@ pub fn decide(records: Option<Records<'_>>, signal: &Signal) -> Result<SignalDec
     })
 }
 
-/// A stop is answered when it is true, or when the control plane has taken it back.
+/// Decides whether to respond now. A request to stop gets its response once the stop has taken effect, or once the
+/// control plane has withdrawn it.
 fn answer(found: FoundTransfer<'_>, state: TransferState) -> SignalDecision {
     let is_stop = !matches!(state, Prepared | Started);
     if is_stop && found.reached() != found.desired() { SignalDecision::Wait } else { SignalDecision::Answer(state) }
@@ -142,7 +145,8 @@ fn created(
     SignalDecision::Commit(Box::new(Flow { transfer: Some(Box::new(transfer)), ..Flow::new(document) }))
 }
 
-/// A message that changes nothing is remembered, too: its late repeat would.
+/// Returns the flow's record after the request. The message ID is recorded even if nothing else changes, because a
+/// delayed retry could otherwise change the state later.
 fn changed(found: FoundTransfer<'_>, signal: &Signal, next: TransferState) -> Result<Flow, Denial> {
     let (mut flow, mut transfer) = (Flow { requested_node: None, ..found.flow.clone() }, found.transfer.clone());
     if next != found.desired() {
@@ -154,7 +158,7 @@ fn changed(found: FoundTransfer<'_>, signal: &Signal, next: TransferState) -> Re
         (flow.completed, flow.force) = (next == Completed, false);
         (transfer.since, transfer.notified) = (found.at, next.is_final());
     }
-    // A consumer's sink is its operator's.
+    // Only a provider's address can change. A consumer's sink is defined by its operator.
     if let (Verb::Resume(Some(address)), Started) = (&signal.verb, first_state(&flow.document)) {
         let sink = address.clone().and_then(|address| address.sink_in(&transfer.profile));
         flow.document.sink = Sink::Http(sink.map_err(Denial::Invalid)?);

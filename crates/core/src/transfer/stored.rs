@@ -1,4 +1,4 @@
-//! What the store keeps of a transfer.
+//! The stored form of a transfer.
 
 use std::fmt;
 
@@ -6,45 +6,48 @@ use serde::{Deserialize, Serialize};
 
 use crate::{director::BaseUrl, id::Revision};
 
-/// The states of the protocol that a synchronous data plane has.
+/// The protocol states that apply to a synchronous data plane.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
 pub enum TransferState {
-    /// A consumer takes data, and has not been told that it comes.
+    /// A consumer is ready to receive data, and has not yet been told that the provider has started.
     Prepared,
-    /// Data flows.
+    /// Data is flowing.
     Started,
-    /// None does.
+    /// The transfer is suspended, and no data flows.
     Suspended,
-    /// All of it has. Final.
+    /// All data has been transferred. This state is final.
     Completed,
-    /// No more will. Final.
+    /// The transfer was stopped permanently. This state is final.
     Terminated,
 }
 
-/// What a flow's record has of its transfer.
+/// The transfer data stored in a flow's record.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Transfer {
-    /// As the control plane spells it.
+    /// The transfer's ID as given by the control plane.
     pub id: String,
-    /// The name of its profile.
+    /// The name of the transfer's profile.
     pub profile: String,
-    /// Of the message that made it, without its id: a restarted control plane says the same under a new one.
+    /// The digest of the message that created the transfer. It excludes the message ID, because a restarted control
+    /// plane sends the same content under a new ID.
     pub digest: String,
-    /// Where that message wanted to be notified.
+    /// The URL for notifications, from the message that created the transfer.
     pub callback: Option<BaseUrl>,
-    /// The state that was reached when the desired one was asked for; while it runs, its state.
+    /// The state that had been reached when the desired state was requested. For a running transfer, this is its
+    /// current state.
     pub reached: TransferState,
-    /// Only a stop record of a later revision than this answers what is desired.
+    /// Only a stop record with a later revision than this confirms the desired state.
     pub since: Revision,
-    /// The control plane knows of its end, or is told no more.
+    /// Whether the control plane knows that the transfer has ended, or notification has been given up.
     pub notified: bool,
-    /// The first message and the latest, each with the state that it was answered with.
+    /// The IDs of the first and the most recent messages, each with the state that was returned for it.
+    #[serde(rename = "answered")]
     pub answered: Vec<(String, TransferState)>,
 }
 
 impl TransferState {
-    /// True if it never changes.
+    /// True if the state can never change again.
     pub fn is_final(self) -> bool {
         matches!(self, TransferState::Completed | TransferState::Terminated)
     }
