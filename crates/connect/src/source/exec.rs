@@ -223,7 +223,8 @@ impl Running {
             let (words, name, secrets) = (&mut self.last_words, &self.name, &self.secrets);
             match poll_read(stderr, cx, |bytes| {
                 for line in secrets.hidden(String::from_utf8_lossy(bytes).into_owned()).lines() {
-                    info!(command = %name, "command wrote to stderr: {:?}", line.chars().take(LAST_WORDS).collect::<String>());
+                    let line: String = line.chars().take(LAST_WORDS).collect();
+                    info!(command = %name, "command wrote to stderr: {line:?}");
                 }
                 words.extend_from_slice(bytes);
                 words.drain(..words.len().saturating_sub(LAST_WORDS));

@@ -110,8 +110,9 @@ impl Vitals {
     /// Returns a notice for the user about a flow that is otherwise working.
     pub fn notice(&self) -> Option<Reason> {
         let order = || {
-            let detail = "records arrived late or shared a position, and were stored; a reconnect can miss such records, \
-                so use a position that differs for each record and always increases, if the feed has one";
+            let detail = "records arrived late or shared a position, and were stored; a reconnect can miss such \
+                          records, so use a position that differs for each record and always increases, if the feed \
+                          has one";
             self.is_out_of_order.then(|| Reason::new(Code::Notice, detail))
         };
         let column = || {
