@@ -1,4 +1,5 @@
-//! A fleet as it runs on AWS, against DynamoDB Local: the store and the list of feeds are tables.
+//! A cluster as it runs on AWS, tested against DynamoDB Local. Both the store and the catalog's list of feeds are
+//! DynamoDB tables.
 
 use serde_json::json;
 use tenure::identity::http;

@@ -1,5 +1,7 @@
-//! A table of PostgreSQL and three nodes, through all that befalls a list. The coordinator is killed during each step,
-//! unless `TENURE_TEST_KILLS` is 0. `TENURE_TEST_ROWS` is the size; `cargo xtask catalog` runs both ways with 2,000.
+//! Three nodes follow a catalog in a PostgreSQL table while its rows are added, broken, deleted and restored.
+//!
+//! The coordinator is killed during each step, unless `TENURE_TEST_KILLS` is 0. `TENURE_TEST_ROWS` sets the number of
+//! rows. `cargo xtask catalog` runs the test with 2,000 rows, both with and without kills.
 
 use std::time::Duration;
 
@@ -15,14 +17,14 @@ use crate::support::{
     person::{assert_sealed, becomes, customers, rows, says, shows, write},
 };
 
-/// How long the store is watched at rest.
+/// How long the test watches an idle cluster to check that it commits nothing to the store.
 const REST: Duration = Duration::from_secs(20);
 
 fn kills() -> bool {
     setting("TENURE_TEST_KILLS", 1) != 0
 }
 
-/// SIGKILL to the coordinator, which then starts again.
+/// Kills the coordinator with SIGKILL and restarts it. Does nothing if `TENURE_TEST_KILLS` is 0.
 async fn disturb(bed: &mut Bed) {
     if !kills() {
         return;
@@ -33,7 +35,7 @@ async fn disturb(bed: &mut Bed) {
         found.get().is_some()
     })
     .await;
-    let node = found.get().expect("it was found");
+    let node = found.get().expect("a coordinator was found");
     figure(format!("kill -9 {}", bed.fleet.name(node)));
     bed.kill(node);
     bed.start(node).await;
@@ -65,7 +67,7 @@ async fn flows_follow_a_table_and_no_wrong_answer_stops_them() {
     let catalog = customers(bed, json!({ "postgres": { "url": { "env": "PG_URL" }, "query": "select * from feeds" } }));
 
     if kills() {
-        // The command would wait until all flows are there.
+        // Use the API, because `tenure apply` would wait until all flows exist and the kill must come before that.
         let (api, body) = (bed.api(), Some(("application/json", catalog.to_string())));
         api.call(Method::PUT, "/v1/catalogs/customers", body).await.expect("it is applied");
         until("the first flow is there", PATIENCE, || async { api.flow("c.1").await.is_ok() }).await;
@@ -97,8 +99,11 @@ async fn at_rest(bed: &mut Bed, all: usize) {
     let after = bed.metric("tenure_store_commits_total").await;
     figure(format!("store_commits of all nodes: {before}, and {REST:?} later {after}"));
     assert_eq!(before, after);
-    assert_eq!(bed.metric("tenure_catalog_rows").await, 3.0 * all as f64, "every server knows");
-    assert!(bed.metric("tenure_catalog_read_age_seconds").await < 3.0 * REST.as_secs_f64(), "it was read meanwhile");
+    assert_eq!(bed.metric("tenure_catalog_rows").await, 3.0 * all as f64, "every server reports the row count");
+    assert!(
+        bed.metric("tenure_catalog_read_age_seconds").await < 3.0 * REST.as_secs_f64(),
+        "the catalog was read in the meantime"
+    );
 }
 
 async fn rows_break_go_and_come_back(bed: &mut Bed, all: usize) {
@@ -130,7 +135,7 @@ async fn people_are_heeded(bed: &mut Bed, all: usize) {
     let before = bed.api().flow("c.20").await.expect("the flow")["generation"].as_u64();
     sql(bed, "UPDATE feeds SET api_key = api_key || 'x' WHERE feed_id = 20").await;
     let api = bed.api();
-    until("its row has reached it", PATIENCE, || async {
+    until("the changed row has been applied to the flow", PATIENCE, || async {
         api.flow("c.20").await.is_ok_and(|it| it["generation"].as_u64() > before)
     })
     .await;

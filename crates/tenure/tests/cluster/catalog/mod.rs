@@ -1,4 +1,4 @@
-//! Flows that follow a list in the user's own database, file or web service.
+//! Tests of catalogs, which create flows from a list in the user's own database, file or web service.
 
 mod dynamodb;
 mod fleet;

@@ -1,4 +1,4 @@
-//! A list of feeds in a collection of a real MongoDB.
+//! A catalog that reads its list of feeds from a collection on a real MongoDB server.
 
 use mongodb::{
     Client,
@@ -16,7 +16,7 @@ use crate::support::{
     },
 };
 
-/// More than the first batch of a cursor.
+/// Number of rows in the catalog. It exceeds the size of a MongoDB cursor's first batch.
 const ROWS: usize = 110;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,4 +1,4 @@
-//! A secret reaches its upstream and nobody else, also when the cluster's own secret changes.
+//! A flow's secret is sent to its upstream and is exposed nowhere else, even when the cluster secret changes.
 
 use rustix::process::Signal;
 use serde_json::json;
@@ -35,7 +35,10 @@ async fn a_rows_values_arrive_encoded_whole_and_an_upstream_that_repeats_them_sh
     let refusal = format!("HTTP/1.1 403 {MARKER}/+\r\ncontent-length: {}\r\n\r\n{asked}", asked.len());
     stream.write_all(refusal.as_bytes()).await.unwrap();
     let api = bed.api();
-    until("the refusal is told", PATIENCE, || async { api.flow("c.1").await.unwrap()["last_error"].is_object() }).await;
+    until("the upstream's rejection is reported", PATIENCE, || async {
+        api.flow("c.1").await.unwrap()["last_error"].is_object()
+    })
+    .await;
     says(bed, "flow why c.1", 0, "403");
     says(bed, "cluster status", 0, "their keys lie in the store in clear");
     assert_sealed(bed);
@@ -46,7 +49,7 @@ async fn a_rows_values_arrive_encoded_whole_and_an_upstream_that_repeats_them_sh
     assert_eq!(api.put(&shown).await.unwrap_err().status(), Some(422));
 }
 
-/// Every node starts anew with these secrets, so that it has to open the keys again.
+/// Restarts every node with these cluster secrets, so that each node has to decrypt the sealing keys again.
 async fn restart_with(bed: &mut Bed, secrets: &str) {
     for node in bed.fleet.awake() {
         bed.end(node, Signal::KILL).await;

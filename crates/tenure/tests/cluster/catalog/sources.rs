@@ -1,4 +1,4 @@
-//! The same rows from each source, and what each says when it has no whole list.
+//! Every kind of catalog source yields the same rows, and reports an error when it cannot read the complete list.
 
 use std::sync::Arc;
 
@@ -22,7 +22,8 @@ use crate::support::{
 
 const ROWS: usize = 5;
 
-/// A web service that gives that answer once, to a caller with the token. Gives its port.
+/// Starts a web service that handles one request, and returns its port. The service sends `response` if the request has
+/// the expected path and bearer token, and a 401 otherwise.
 async fn serve(answer: String, tls: Option<TlsAcceptor>) -> u16 {
     async fn talk(mut stream: impl AsyncRead + AsyncWrite + Unpin, answer: &str) -> std::io::Result<()> {
         let mut head = String::new();
@@ -135,7 +136,7 @@ async fn an_address_out_of_reach_sees_no_connection() {
         client.send(request, None).await.map(|answer| answer.status().as_u16())
     };
     assert!(call("127.0.0.2/32").await.unwrap_err().contains("outside of the networks"));
-    assert_eq!(call("127.0.0.1/32").await, Ok(401), "its one answer was still to be had");
+    assert_eq!(call("127.0.0.1/32").await, Ok(401), "the blocked request did not use up the server's only connection");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
