@@ -1,4 +1,4 @@
-//! The settings that AWS's own tools heed, and assumed roles. Mocks on loopback take the place of AWS.
+//! Tests of the standard AWS environment variables and of assumed roles. Mocks on loopback take the place of AWS.
 
 use std::{
     fs,
@@ -30,12 +30,13 @@ pub(super) const SECRET_KEY: &str = "made-up-secret";
 const NO_KEYS: [(&str, &str); 2] = [("AWS_ACCESS_KEY_ID", ""), ("AWS_SECRET_ACCESS_KEY", "")];
 const ROLE: &str = "arn:aws:iam::123456789012:role/reader";
 
-/// `variables`, after others that override all AWS settings of this machine and keep requests on loopback.
+/// Returns the environment for a test node: defaults that override all AWS settings of this machine and keep requests
+/// on loopback, followed by `variables`.
 pub(super) fn environment<'a>(variables: &[(&'a str, &'a str)]) -> Vec<(&'a str, &'a str)> {
     let unset = "AWS_SESSION_TOKEN AWS_PROFILE AWS_REGION AWS_DEFAULT_REGION AWS_CA_BUNDLE AWS_USE_FIPS_ENDPOINT \
-                 AWS_USE_DUALSTACK_ENDPOINT AWS_ENDPOINT_URL_STS AWS_ENDPOINT_URL_DYNAMODB AWS_WEB_IDENTITY_TOKEN_FILE \
-                 AWS_CONTAINER_CREDENTIALS_RELATIVE_URI AWS_CONTAINER_CREDENTIALS_FULL_URI HTTPS_PROXY https_proxy \
-                 NO_PROXY no_proxy PGPASSWORD PGPASSFILE";
+        AWS_USE_DUALSTACK_ENDPOINT AWS_ENDPOINT_URL_STS AWS_ENDPOINT_URL_DYNAMODB AWS_WEB_IDENTITY_TOKEN_FILE \
+        AWS_CONTAINER_CREDENTIALS_RELATIVE_URI AWS_CONTAINER_CREDENTIALS_FULL_URI HTTPS_PROXY https_proxy \
+        NO_PROXY no_proxy PGPASSWORD PGPASSFILE";
     let set = [
         ("AWS_ACCESS_KEY_ID", KEY_ID),
         ("AWS_SECRET_ACCESS_KEY", SECRET_KEY),
@@ -47,7 +48,7 @@ pub(super) fn environment<'a>(variables: &[(&'a str, &'a str)]) -> Vec<(&'a str,
     unset.split_whitespace().map(|name| (name, "")).chain(set).chain(variables.iter().copied()).collect()
 }
 
-/// A TLS server's side for 127.0.0.1, and a file with its self-signed certificate.
+/// Returns a TLS acceptor for 127.0.0.1, and a file with its self-signed certificate.
 pub(super) fn tls() -> (TlsAcceptor, NamedTempFile) {
     let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     let file = NamedTempFile::new().unwrap();
@@ -58,7 +59,8 @@ pub(super) fn tls() -> (TlsAcceptor, NamedTempFile) {
     (Arc::new(config.with_single_cert(vec![made.cert.der().clone()], key).unwrap()).into(), file)
 }
 
-/// The output of `tenure catalog check` for a catalog with that source, whose rows have the column `id`.
+/// Runs `tenure catalog check` on a catalog with the source `from`, whose rows must have the column `id`. Returns the
+/// exit code and the output.
 pub(super) fn check_catalog(node: &Node, from: &Value) -> (i32, String) {
     let mut template = flow(ingest(), json!({}), json!({ "seq": "/seq" }));
     template["id"] = json!("c.${id}");
@@ -68,11 +70,11 @@ pub(super) fn check_catalog(node: &Node, from: &Value) -> (i32, String) {
 
 type Requests = Arc<Mutex<Vec<String>>>;
 
-/// Plays STS, a container's credential endpoint, DynamoDB's `Scan`, and a proxy that forwards nothing.
+/// A mock of STS, of a container's credential endpoint, of DynamoDB's `Scan`, and of a proxy that forwards nothing.
 struct Mock {
     address: SocketAddr,
     url: String,
-    /// Heads and bodies.
+    /// The requests received so far, each with its headers and body.
     requests: Requests,
 }
 
@@ -113,7 +115,7 @@ async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, seen: &Requests) -> 
     (&mut stream).take(length).read_to_string(&mut request).await?;
     let (status, body) = if request.contains("Action=AssumeRole") {
         let issued = "<AccessKeyId>ROLEKEY</AccessKeyId><SecretAccessKey>s</SecretAccessKey>\
-                      <SessionToken>t</SessionToken><Expiration>2999-01-01T00:00:00Z</Expiration>";
+            <SessionToken>t</SessionToken><Expiration>2999-01-01T00:00:00Z</Expiration>";
         (200, issued)
     } else if request.starts_with("GET /task ") {
         (200, r#"{"AccessKeyId":"TASKKEY","SecretAccessKey":"s","Token":"t","Expiration":"2999-01-01T00:00:00Z"}"#)
@@ -137,7 +139,7 @@ struct Opening {
 }
 
 impl Opening {
-    /// `parameters` are added to the store's URL, whose region does not exist.
+    /// Starts the server. `parameters` are appended to the store's URL, which names a region that does not exist.
     fn start(parameters: &str, variables: &[(&str, &str)]) -> Opening {
         let (dir, mut ports) = (tempfile::tempdir().unwrap(), Ports::new().unwrap());
         let plan = NodePlan {
@@ -158,12 +160,13 @@ impl Opening {
 
 impl Drop for Opening {
     fn drop(&mut self) {
-        // The harness shows this if the test fails.
+        // The test harness shows this output if the test fails.
         println!("{}", self.plan.last_words(10));
     }
 }
 
-/// Returns a proxy, after checking that the program uses it. Only then may a test leave the endpoint to the program.
+/// Returns a mock proxy, after checking that Tenure sends its requests through `HTTPS_PROXY`. Only after that check is
+/// it safe for a test to let Tenure choose the AWS endpoint.
 async fn proxy_in_use() -> Mock {
     let (proxy, service) = (Mock::start(None).await, Mock::start(Some(tls().0)).await);
     let _node = Opening::start("", &[("AWS_ENDPOINT_URL", &service.url), ("HTTPS_PROXY", &proxy.url)]);

@@ -1,4 +1,4 @@
-//! Export and import, and a store whose database loses records.
+//! Tests of export and import, and of a store whose database loses records.
 
 use std::{collections::BTreeMap, fs, os::unix::fs::PermissionsExt as _, process::Command};
 
@@ -17,7 +17,7 @@ use crate::support::{
 
 const OLD_SECRET: &str = "oooooooooooooooooooooooooooooooo";
 const NEW_SECRET: &str = "nnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnn";
-/// The first feeds belong to a catalog, and the others up to `FEEDS` are plain flows.
+/// Number of feeds that belong to a catalog. The remaining feeds, up to `FEEDS`, are run by standalone flows.
 const ROWS: usize = 4;
 const FEEDS: usize = 10;
 
@@ -34,12 +34,13 @@ fn expect((code, output): (i32, String), expected: i32, words: &str) {
     assert!(code == expected && output.contains(words), "expected {expected} and {words:?}, got {code}: {output}");
 }
 
-/// The state of each flow.
+/// Returns the state of each flow, by flow ID.
 async fn states(api: &Api) -> BTreeMap<String, String> {
     api.flows().await.unwrap_or_default().into_iter().map(|(id, flow)| (id, flow.state)).collect()
 }
 
-/// Runs plain flows and a catalog with sealed secrets, and suspends a flow of each. Returns the ids of those two.
+/// Starts standalone flows and a catalog with sealed secrets, then suspends one flow of each kind. Returns the IDs of
+/// the two suspended flows.
 async fn populate(bed: &mut Bed) -> [String; 2] {
     bed.run_feeds(ROWS..FEEDS).await;
     let path = write(bed, "rows.json", json!(rows(bed, ROWS)));
@@ -65,7 +66,8 @@ async fn an_embedded_cluster_moves_to_postgresql_under_load_with_its_suspensions
         bed.start(node).await;
     }
     let suspended = populate(&mut bed).await;
-    // A transfer has an `http` sink, and so a checkpoint. It is suspended because such a sink has no fence.
+    // A transfer has an `http` sink, so it also has a checkpoint to export. Suspend it first, because an `http` sink
+    // has no fence.
     let topic = bed.server.name(FEEDS).to_owned();
     plane.ok(0, "start", &plane.start_message("t", &topic)).await;
     plane.partner.gets("t", 1).await;
@@ -98,7 +100,7 @@ async fn an_embedded_cluster_moves_to_postgresql_under_load_with_its_suspensions
     );
     figure(format!("{} flows have the same states after the import, 3 of them suspended", before.len()));
 
-    // The old server has the data plane's ports, so it joins the new cluster.
+    // The data plane's ports belong to the old server, so wipe that server and let it join the new cluster.
     for node in [worker, server] {
         bed.end(node, Signal::KILL).await;
     }
@@ -155,7 +157,8 @@ async fn an_import_explains_bad_files_and_missing_secrets_and_can_be_repeated() 
     open.apply(&flow).await;
     expect(open.cli("cluster export -f clear.json"), 0, "the keys in the export are in clear");
 
-    // Another catalog of the same name would remove the imported flows.
+    // The import must fail if a different catalog has the same name, because that catalog would remove the imported
+    // flows.
     let other = Node::start_with(&[("TENURE_SECRET", OLD_SECRET)], "").await;
     let mut template = node::flow(node::ingest(), node::increasing(), json!({ "seq": "/seq" }));
     template["id"] = json!("other.${id}");
@@ -169,7 +172,7 @@ async fn an_import_explains_bad_files_and_missing_secrets_and_can_be_repeated() 
     expect(other.cli("cluster import -f backup.json"), 4, "already has a catalog c");
     assert!(other.api.flows().await.expect("the flows").is_empty());
 
-    // This import is interrupted after its catalogs.
+    // Simulate an import that is interrupted after it has written the catalogs.
     let target = Node::start_with(&[("TENURE_SECRET", &format!("{NEW_SECRET} {OLD_SECRET}"))], "").await;
     let (catalogs, _) = export.split_once(r#""flows":[{"name""#).expect("the flows follow the catalogs");
     let interrupt = async || {

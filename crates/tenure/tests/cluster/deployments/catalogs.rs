@@ -1,4 +1,5 @@
-//! One customer's rows do not hold up a catalog, and a first page never counts as the whole list.
+//! One customer's bad rows do not block a catalog, and the first page of a list is never mistaken for the complete
+//! list.
 
 use std::sync::{
     Arc,
@@ -14,7 +15,7 @@ use crate::support::{
     upstream::{Upstream, header},
 };
 
-/// A catalog of flows `c.KEY` that need no upstream.
+/// Returns a catalog whose flows are named `c.KEY` and need no upstream.
 fn catalog(name: &str, from: Value) -> Value {
     let flow = json!({
         "id": "c.${key}", "labels": { "plan": name },
@@ -50,7 +51,7 @@ async fn get(node: &Node, path: &str) -> Value {
     serde_json::from_str(&body).unwrap_or_default()
 }
 
-/// Waits until the resource has these fields, and returns all of it.
+/// Waits until the API resource at `path` has these fields, and returns the complete resource.
 async fn shows(node: &Node, path: &str, fields: Value) -> Value {
     let mut view = Value::Null;
     node.until(&format!("{path} has {fields}"), async || {
@@ -65,7 +66,7 @@ async fn shows(node: &Node, path: &str, fields: Value) -> Value {
 async fn a_list_that_outgrows_a_page_is_read_in_full() {
     let (count, fails) = (Arc::new(AtomicUsize::new(3)), Arc::new(AtomicBool::new(false)));
     let (listed, is_failing) = (count.clone(), fails.clone());
-    // The newest rows come first. The first page links to the second in its body, and that to the third in a header.
+    // The newest rows come first. Page 1 links to page 2 in its body, and page 2 links to page 3 in a `Link` header.
     let service = Upstream::start(move |mut client| {
         let request = client.request();
         let count = listed.load(Ordering::Relaxed);
@@ -171,7 +172,7 @@ async fn a_failed_wave_holds_no_change_to_other_fields() {
     catalog["flow"]["source"] = json!({ "tcp": { "address": "127.0.0.1:${port}", "hello": "AUTH {token}\n" } });
     write_rows(&node, (0..6).map(|key| row(key, good_port, "old")));
     apply(&node, &catalog);
-    // A wave takes only flows that have run for five seconds.
+    // A rollout wave only includes flows that have been running for five seconds.
     for key in 0..6 {
         node.until("the flow has run for a while", async || {
             let flow = get(&node, &format!("flows/c.{key}")).await;
@@ -188,7 +189,7 @@ async fn a_failed_wave_holds_no_change_to_other_fields() {
     node.until("the new token is sent", async || feed.requests().iter().any(|hello| hello == "AUTH new\n")).await;
     shows(&node, "catalogs/c", json!({ "running": 2, "to_change": 1 })).await;
 
-    // Once the wave's flows are gone, it holds nothing.
+    // Once the flows of the failed wave are removed, that wave no longer holds back any change.
     write_rows(&node, others());
     shows(&node, "catalogs/c", json!({ "flows": 2, "to_change": 0 })).await;
 }

@@ -1,5 +1,5 @@
-//! Never two clusters: fresh servers beside old ones that they cannot talk to, nodes that meet another cluster, and
-//! servers that return at new addresses.
+//! Tests that a deployment never splits into two clusters. They cover fresh servers that cannot reach the old ones,
+//! nodes that meet another cluster, and servers that come back at new addresses.
 
 use std::{
     net::SocketAddr,
@@ -25,7 +25,7 @@ const FEEDS: usize = 3;
 const OLD_SECRET: &str = "0123456789abcdef0123456789abcdef";
 const NEW_SECRET: &str = "fedcba9876543210fedcba9876543210";
 
-/// Nodes of one or more clusters, feeds, and one SQLite sink that all nodes share.
+/// A test environment with the nodes of one or more clusters, a feed server, and one SQLite sink that all nodes share.
 struct Site {
     fleet: Fleet,
     feeds: FeedServer,
@@ -39,14 +39,14 @@ impl Site {
         Site { fleet, feeds: FeedServer::start(&FeedPlan::new(FEEDS)).expect("a feed server"), dir }
     }
 
-    /// Plans a node that joins these nodes, or bootstraps a cluster if there are none.
+    /// Configures a node that joins the nodes in `join`, or bootstraps a cluster if `join` is empty.
     fn plan(&mut self, arguments: &[&str], join: &[usize]) -> usize {
         let node = self.fleet.plan(arguments, &[]).expect("a plan");
         self.fleet.plan_mut(node).join = self.peers(join);
         node
     }
 
-    /// Plans three fresh servers with the same settings, whose `--join` names all nodes.
+    /// Configures three fresh servers with identical settings, whose `--join` lists all nodes.
     fn plan_alike(&mut self) -> Vec<usize> {
         let new: Vec<usize> = (0..3).map(|_| self.plan(&["--bootstrap-expect", "3"], &[])).collect();
         let all: Vec<usize> = self.fleet.all().collect();
@@ -85,7 +85,7 @@ impl Site {
         self.wait_until_ready(nodes).await;
     }
 
-    /// Starts three servers, and waits until all vote.
+    /// Starts three servers, and waits until all of them are voters.
     async fn three_voters(&mut self) -> Vec<usize> {
         let servers = self.plan_alike();
         self.serve(&servers).await;
@@ -108,7 +108,7 @@ impl Site {
         }
     }
 
-    /// Waits until this node reports so many running flows, and new rows are stored.
+    /// Waits until `node` reports `feeds` running flows and new rows have been stored.
     async fn wait_until_running(&self, node: usize, feeds: usize) {
         self.until("the flows run", async || {
             let flows = self.fleet.api(node).flows().await.unwrap_or_default();
@@ -119,7 +119,7 @@ impl Site {
         self.until("new rows are stored", async || self.rows() > before).await;
     }
 
-    /// The status and body of `/readyz`; the status is 0 if there is no response.
+    /// Returns the status and body of `/readyz`. The status is 0 if there is no response.
     async fn readyz(&self, node: usize) -> (u16, String) {
         match self.fleet.api(node).call(Method::GET, "/readyz", None).await {
             Ok(body) => (200, body),
@@ -145,8 +145,9 @@ impl Site {
         .await;
     }
 
-    /// Waits until each fresh server sees the other two and names an old address with the cause, and checks that none
-    /// becomes ready, then or for a while afterwards.
+    /// Checks that the fresh servers do not bootstrap a cluster. Waits until each of them sees the other two and
+    /// reports the old server's address together with `cause`. None may become ready during that wait or for a while
+    /// afterwards.
     async fn assert_blocked(&self, fresh: &[usize], old: usize, cause: &str) {
         let old = self.fleet.plan_of(old).peer.to_string();
         let is_explained = async || {
@@ -247,7 +248,7 @@ async fn a_worker_exits_when_another_cluster_has_replaced_its_servers() {
         ended.is_some_and(|status| status.code() == Some(1)) && log.contains("another cluster"),
         "{ended:?}\n{log}"
     );
-    // Its supervisor starts it again, and it joins the new cluster.
+    // Restart the worker as a process supervisor would. It now joins the new cluster.
     site.serve(&[worker]).await;
 }
 
@@ -260,10 +261,11 @@ async fn suspend_stops_the_worker_of_an_old_cluster_although_the_flow_was_never_
     site.apply(old, 1).await;
     site.wait_until_running(old, 1).await;
     site.kill(&[old]);
-    // A cluster's lineage is the second in which it was bootstrapped, and the new one must be later.
+    // A cluster's lineage is its bootstrap time in seconds, and the new cluster needs a greater lineage than the old
+    // one.
     sleep(Duration::from_secs(1)).await;
 
-    // The worker never meets this cluster, which has no node that runs flows.
+    // The old worker never connects to the new cluster, so the new cluster has no node that can run flows.
     let new = site.plan(&["--role", "server"], &[]);
     site.serve(&[new]).await;
     site.apply(new, 1).await;
@@ -284,7 +286,7 @@ async fn servers_that_all_return_at_new_addresses_find_each_other() {
     site.apply(servers[0], FEEDS).await;
     site.wait_until_running(servers[0], FEEDS).await;
 
-    // Chosen while the old ports are still in use.
+    // Choose the new ports while the old ones are still in use, so that they differ.
     let mut ports = Ports::new().expect("ports");
     let peers: Vec<SocketAddr> = servers.iter().map(|_| ports.free().expect("a port")).collect();
     site.kill(&servers);

@@ -1,4 +1,5 @@
-//! PostgreSQL credentials that rotate while a node runs: password files, libpq's variables, and RDS IAM tokens.
+//! Tests of PostgreSQL credentials that are rotated while a node runs: password files, libpq's environment variables,
+//! and RDS IAM tokens.
 
 use std::{
     collections::BTreeSet,
@@ -21,10 +22,11 @@ use super::aws::{KEY_ID, SECRET_KEY, check_catalog, environment, tls};
 use crate::support::node::{Node, flow, increasing, ingest, records};
 
 const PROTECTED: &str = "holds the store's password";
-/// Gives logins on a busy machine time to finish.
+/// Node configuration with a long session TTL, so that database logins have time to finish on a busy machine.
 const CONFIG: &str = "session-ttl = \"30s\"";
 
-/// A server on which the user `tenure` needs the password `first`, and that user's URL without a password.
+/// Starts a PostgreSQL server on which the user `tenure` needs the password `first`. Returns the server and that user's
+/// URL, without the password.
 fn server_with_password() -> (Postgres, String) {
     let postgres = Postgres::start();
     postgres.sql(&postgres.url(), "CREATE ROLE tenure LOGIN SUPERUSER PASSWORD 'first'");
@@ -83,18 +85,19 @@ async fn pgpassword_is_used_for_the_store_and_for_nothing_else() {
     assert_unreadable(&node, &query(&json!({ "env": "TENURE_STORE" })), "password missing");
     assert_unreadable(&node, &query(&json!({ "env": "PGPASSWORD" })), PROTECTED);
     assert_unreadable(&node, &query(&json!({ "file": "/proc/self/environ" })), PROTECTED);
-    // Another variable may contain the same password.
+    // Only the store's own variable is protected. Another variable may contain the same password.
     let (code, output) = check_catalog(&node, &query(&json!({ "env": "PG_URL" })));
     assert_eq!(code, 0, "{output}");
 }
 
-/// Stands in front of PostgreSQL as RDS does: it requires TLS, asks for a cleartext password, and checks the token.
+/// A proxy in front of PostgreSQL that behaves like RDS: it requires TLS, requests a cleartext password, and checks
+/// that the password is a valid IAM token.
 #[derive(Clone)]
 struct Rds {
     address: SocketAddr,
     postgres_port: u16,
     tls: TlsAcceptor,
-    /// `user region` of each accepted token.
+    /// The user and region of each accepted token, separated by a space.
     logins: Arc<Mutex<BTreeSet<String>>>,
 }
 
@@ -136,7 +139,7 @@ impl Rds {
         copy_bidirectional(&mut client, &mut server).await.map(drop)
     }
 
-    /// The token's region, if it is the token that the test's key gives for this server and user.
+    /// Returns the token's region if the token was signed with the test's key for this server and user.
     fn region_of_valid<'t>(&self, token: &'t str, user: &str) -> Option<&'t str> {
         let time = token.split_once("X-Amz-Date=")?.1.get(..16)?;
         let region = token.split("%2F").nth(2)?;
@@ -157,7 +160,7 @@ impl Rds {
     }
 }
 
-/// The body of a message that starts with its length.
+/// Reads a length-prefixed PostgreSQL message, and returns its body.
 async fn message(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
     let mut body = vec![0; stream.read_u32().await? as usize - 4];
     stream.read_exact(&mut body).await?;
@@ -198,7 +201,7 @@ async fn iam_tokens_log_in_the_store_a_sink_a_catalog_and_verify_but_not_a_rows_
     let expected = ["auditor xx-test-1", "reader xx-test-1", "sink xx-test-1", "store xx-test-2"];
     assert_eq!(Vec::from_iter(rds.logins.lock().unwrap().clone()), expected);
 
-    // A customer's row must not borrow the node's AWS identity.
+    // A URL from a customer's catalog row must not be able to use the node's AWS identity.
     node.write("rows.json", json!([{ "id": "a", "url": url("store", "") }]).to_string());
     document["id"] = json!("c.${id}");
     document["sink"]["postgres"]["url"] = json!({ "value": "${url}" });

@@ -42,7 +42,7 @@ fn text(value: &Value) -> String {
     value.as_str().unwrap_or_else(|| panic!("{value} is not a string")).to_owned()
 }
 
-/// The elements of a list that may be missing.
+/// Returns the elements of a JSON array, or nothing if the array is missing.
 fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
@@ -51,7 +51,7 @@ fn texts(list: &Value) -> Vec<String> {
     items(list).map(text).collect()
 }
 
-/// The sample feed, at the address that `deploy/flow.yaml` names.
+/// Returns a container that serves the sample feed at the address used in `deploy/flow.yaml`.
 fn sample_feed() -> Container {
     Container {
         host: "feed.example.com".to_owned(),
@@ -61,7 +61,8 @@ fn sample_feed() -> Container {
     }
 }
 
-/// Waits until `symbols` feeds have each stored more rows than any had before, and checks that none is lost or doubled.
+/// Waits until `symbols` feeds have each stored a sequence number above the current maximum, then checks that no row is
+/// lost or duplicated.
 async fn await_new_rows(postgres: &Postgres, url: &str, symbols: usize) {
     // The table does not exist until the first flow has started.
     let before = postgres.psql(url, "SELECT coalesce(max(seq), 0) FROM trades").unwrap_or_else(|_| "0".to_owned());
@@ -84,7 +85,7 @@ async fn await_cluster(deployment: &Deployment, host: &str, names: &[impl AsRef<
     .await;
 }
 
-/// The image's tag must follow the version, or the files would deploy an earlier release.
+/// Asserts that the image's tag is the crate's version. Otherwise the deployment files would deploy an earlier release.
 #[track_caller]
 fn assert_current(image: &Value) {
     assert!(text(image).ends_with(concat!("tenure:", env!("CARGO_PKG_VERSION"))), "{image} is not this version");
@@ -116,7 +117,8 @@ fn compose_container(name: &str, service: &Value) -> Container {
     container
 }
 
-/// Does what the PostgreSQL image does at its first start. Returns the server and its user's URL.
+/// Starts PostgreSQL and initialises it as the official image does at its first start. Returns the server and the URL
+/// of the configured user.
 fn postgres_of(container: &Container) -> (Postgres, String) {
     let postgres = Postgres::start();
     let [user, password, database] = ["USER", "PASSWORD", "DB"].map(|name| &container.env[&format!("POSTGRES_{name}")]);
@@ -170,7 +172,7 @@ async fn with_deploy_tools_the_compose_file_stores_the_rows_of_its_sample_catalo
     assert_eq!(postgres.sql(&url, query).lines().count(), 6);
 }
 
-/// The objects that the chart renders for the release `feeds` in the namespace `data`.
+/// Returns the objects that the Helm chart renders for the release `feeds` in the namespace `data`.
 fn helm_template(values: &str) -> Vec<Value> {
     let mut command = tool("helm");
     command.args(["template", "feeds", "--namespace", "data"]).arg(source("deploy/helm/tenure"));
@@ -183,7 +185,8 @@ fn object<'o>(objects: &'o [Value], kind: &str, name: &Value) -> &'o Value {
     found.unwrap_or_else(|| panic!("the chart has no {kind} {name}"))
 }
 
-/// The container of a StatefulSet's pod, with its variables resolved as the kubelet does.
+/// Returns the container of a StatefulSet's pod, with its environment variables resolved as the kubelet would resolve
+/// them.
 fn pod_container(objects: &[Value], spec: &Value, pod: &str, domain: &str) -> Container {
     let mut container = Container::of_tenure(&format!("{pod}.{domain}"), texts(&spec["args"]));
     container.volumes = items(&spec["volumeMounts"]).map(|mount| text(&mount["mountPath"])).collect();
@@ -223,7 +226,7 @@ async fn with_deploy_tools_the_helm_chart_forms_a_cluster_that_survives_the_rest
     for selector in [&peers["selector"], &service["selector"], &budget["selector"]["matchLabels"]] {
         assert!(selector.as_object().expect("labels").iter().all(|(name, value)| labels[name] == *value), "{selector}");
     }
-    // Only with these settings do all pods start together, and resolve each other before they are ready.
+    // These settings are needed for all pods to start together and to resolve each other's names before they are ready.
     assert_eq!((&peers["clusterIP"], &peers["publishNotReadyAddresses"]), (&json!("None"), &json!(true)));
     assert_eq!(set["podManagementPolicy"], "Parallel");
 
@@ -270,7 +273,7 @@ fn with_deploy_tools_the_helm_chart_takes_a_given_or_an_existing_secret_and_a_st
     };
     let given = variables(&helm_template(&format!("secret.value={SECRET},store=postgres://tenure@db/ops")));
     assert_eq!((given["TENURE_SECRET"].as_str(), given["TENURE_STORE"].as_str()), (SECRET, "postgres://tenure@db/ops"));
-    // A node refuses these two with a store in a database.
+    // A node rejects these two settings when its store is in a database.
     assert!(!given.contains_key("TENURE_JOIN") && !given.contains_key("TENURE_BOOTSTRAP_EXPECT"), "{given:?}");
 
     let mut objects = helm_template("secret.existing=mine");
@@ -281,7 +284,7 @@ fn with_deploy_tools_the_helm_chart_takes_a_given_or_an_existing_secret_and_a_st
     assert_eq!(variables(&objects)["TENURE_SECRET"], SECRET);
 }
 
-/// The metadata endpoint of the ECS task `id`, which has one container with these volumes.
+/// Starts a mock metadata endpoint for the ECS task `id`, which has one container with these volumes.
 fn task_metadata(id: &str, launch_type: &str, volumes: &Value) -> Upstream {
     let task = json!({
         "TaskARN": format!("arn:aws:ecs:eu-west-1:111122223333:task/tenure/{id}"),
@@ -294,7 +297,7 @@ fn task_metadata(id: &str, launch_type: &str, volumes: &Value) -> Upstream {
     })
 }
 
-/// The actions that IAM statements allow on a resource.
+/// Returns the actions that the IAM statements allow on `resource`.
 fn allowed(statements: &Value, resource: &str) -> BTreeSet<String> {
     let one_or_many = |value: &Value| if value.is_array() { texts(value) } else { vec![text(value)] };
     items(statements)
@@ -303,7 +306,7 @@ fn allowed(statements: &Value, resource: &str) -> BTreeSet<String> {
         .collect()
 }
 
-/// The stack, with the secret `pg-url` as its `PG_URL`.
+/// Returns the CloudFormation stack, with the secret `pg-url` as its `PG_URL`.
 fn stack() -> Stack {
     Stack::new(&read("deploy/ecs/tenure.yaml"), &[("PgUrlSecretArn", "pg-url")])
 }
@@ -328,7 +331,7 @@ fn the_ecs_roles_allow_what_the_store_and_the_secrets_need() {
     }
 }
 
-/// Creates the table as CloudFormation would, since the task role may not.
+/// Creates the store's table as CloudFormation would, because the task role has no permission to create it.
 async fn create_table(stack: &Stack, dynamodb: &DynamoDbLocal) {
     let mut table = stack.properties("Table");
     table["TableName"] = stack.reference("Table").into();
@@ -379,7 +382,8 @@ async fn the_ecs_task_definition_forms_a_cluster_on_dynamodb_and_stores_rows() {
 
 #[tokio::test]
 async fn an_ecs_server_whose_volume_is_deleted_with_its_task_leaves_the_cluster_when_it_is_stopped() {
-    // If the tests run in a container, /tmp is on its overlay file system, which is ephemeral for another reason.
+    // Avoid /tmp. If the tests run in a container, /tmp is on an overlay file system, and the node would treat it as
+    // ephemeral for that reason instead of the one under test.
     let dir = tempfile::tempdir_in("/dev/shm").expect("a directory");
     let data = image_list("VOLUME");
     // The node's data directory is below `dir`, so the mount point must be too.

@@ -1,7 +1,7 @@
-//! What deployments, failing stores and single customers' rows do to a cluster.
+//! Tests of how a cluster copes with deployments, failing stores, and a single customer's bad catalog rows.
 //!
-//! These tests use only the command line and the API. To run them against another release, set `TENURE_TEST_PROGRAM`
-//! to its binary.
+//! These tests use only the command line and the API. To run them against another release, set `TENURE_TEST_PROGRAM` to
+//! its binary.
 
 mod aws;
 mod backup;

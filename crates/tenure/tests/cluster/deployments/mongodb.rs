@@ -1,4 +1,5 @@
-//! MongoDB and Amazon DocumentDB: their restrictions, their usual URLs, known keys, and the driver at shutdown.
+//! Tests against MongoDB and Amazon DocumentDB: their restrictions, their typical URLs, duplicate keys, and the
+//! driver's behaviour at shutdown.
 
 use std::{fs, thread, time::Duration};
 
@@ -15,13 +16,13 @@ use crate::support::{
     upstream::Upstream,
 };
 
-/// The flow `f`, into the collection `t`.
+/// Returns the document of the flow `f`, which writes to the collection `t`.
 fn flow(source: Value, url: &str) -> Value {
     let sink = json!({ "mongodb": { "url": { "value": url }, "collection": "t", "fields": { "seq": "/seq" } } });
     json!({ "id": "f", "source": source, "codec": { "ndjson": increasing() }, "sink": sink })
 }
 
-/// A collection of the database `feeds`, without any proxy.
+/// Returns a collection of the database `feeds`, over a direct connection that bypasses any proxy.
 async fn collection(server: &MongoDb, name: &str) -> Collection<Document> {
     Client::with_uri_str(server.url()).await.unwrap().database("feeds").collection(name)
 }
@@ -31,7 +32,7 @@ async fn has_documents(node: &Node, collection: &Collection<Document>, filter: D
     node.until(&format!("{count} documents are stored"), is_stored).await;
 }
 
-/// Runs a command that has to exit with that code and print these words. Returns its output.
+/// Runs a command, and asserts that it exits with `code` and prints `words`. Returns its output.
 fn prints(node: &Node, line: &str, code: i32, words: &str) -> String {
     let (exit_code, output) = node.cli(line);
     assert!(exit_code == code && output.contains(words), "tenure {line}: exit code {exit_code}\n{output}");
@@ -42,7 +43,7 @@ fn prints(node: &Node, line: &str, code: i32, words: &str) -> String {
 async fn documentdb_is_a_sink_and_is_verified_while_it_is_written() {
     let server = MongoDb::replica_set();
     let (proxy, t) = (DocumentDb::before(&server), collection(&server, "t").await);
-    // The validator rejects one record, which leaves a hole that `verify` has to explain.
+    // The validator rejects one record, which leaves a gap in the sequence that `verify` has to explain.
     let database = t.client().database("feeds");
     database.create_collection("t").validator(doc! { "seq": { "$ne": 5 } }).await.unwrap();
     let upstream = Upstream::start(|mut client| {
@@ -67,7 +68,8 @@ async fn documentdb_is_a_sink_and_is_verified_while_it_is_written() {
     t.insert_one(doc! { "seq": 7 }).await.unwrap();
     prints(&node, "verify -f flow.json --watch 2s", 0, "nothing wrong");
 
-    // The end of a flow that is not writing is checked as it is with a snapshot.
+    // When a flow is not writing, `verify` also detects missing rows at the end, as it does on a server with snapshot
+    // reads.
     prints(&node, "flow suspend f", 0, "");
     prints(&node, verify, 0, "no fence changed during the check");
     t.delete_many(doc! { "seq": { "$gt": 20 } }).await.unwrap();
@@ -88,7 +90,7 @@ async fn documentdb_4_is_reported_as_too_old() {
 async fn a_catalog_is_read_from_documentdb() {
     let server = MongoDb::replica_set();
     let proxy = DocumentDb::before(&server);
-    // More than the first batch of a cursor.
+    // Insert more rows than fit in a cursor's first batch.
     let rows = (0..110).map(|id| doc! { "_id": id });
     collection(&server, "customers").await.insert_many(rows).await.unwrap();
     let mut template = flow(ingest(), &proxy.url("feeds"));
@@ -163,12 +165,13 @@ async fn on_conflict_lets_a_flow_pass_known_keys() {
     assert_eq!(collection(&server, "tenure_rejected").await.count_documents(doc! {}).await.unwrap(), 0);
 }
 
-/// The panic is a race, so a single run proves little. `sink_mongodb.rs` has a test that always causes it.
+/// The driver's panic depends on a race, so the test repeats the command many times. `sink_mongodb.rs` has a test that
+/// always triggers the panic.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_driver_prints_no_panic_at_shutdown() {
     let server = MongoDb::replica_set();
     let node = Node::start_with(&[("TOKIO_WORKER_THREADS", "2")], "").await;
-    // The driver then opens a connection for the last command that it sends, in the background.
+    // With such a short idle time, the driver has to open a new connection in the background for its last command.
     node.write("url", format!("{}/feeds?maxIdleTimeMS=1", server.url()));
     for _ in 0..100 {
         let output = prints(&node, "verify --url-file url", 0, "nothing wrong");

@@ -1,4 +1,4 @@
-//! What an operator does at a node: runs commands, and reads its readiness.
+//! Helpers that act as an operator would: they run commands against a node and check its readiness.
 
 use std::{process::Command, time::Duration};
 
@@ -15,7 +15,7 @@ pub(super) fn run(bed: &Bed, node: usize, line: &str) -> (i32, String) {
     (output.status.code().unwrap_or(-1), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into())
 }
 
-/// Repeats a command until its output has this text. Returns the output.
+/// Repeats a command until its output contains `text`. Returns the output.
 pub(super) async fn shows(bed: &Bed, node: usize, line: &str, text: &str) -> String {
     let start = Instant::now();
     loop {
@@ -28,12 +28,13 @@ pub(super) async fn shows(bed: &Bed, node: usize, line: &str, text: &str) -> Str
     }
 }
 
-/// Why `/readyz` fails. None if the node is ready.
+/// Returns the error from `/readyz`, or `None` if the node is ready.
 pub(super) async fn why_not_ready(bed: &Bed, node: usize) -> Option<String> {
     bed.fleet.api(node).call(Method::GET, "/readyz", None).await.err().map(|error| error.to_string())
 }
 
-/// Waits until `/readyz` fails with this text, and returns the whole message. The node must not be ready meanwhile.
+/// Waits until `/readyz` fails with a message that contains `cause`, and returns that message. Panics if the node
+/// becomes ready in the meantime.
 pub(super) async fn stalls(bed: &Bed, node: usize, cause: &str) -> String {
     let (start, name) = (Instant::now(), bed.fleet.name(node));
     loop {
@@ -46,7 +47,7 @@ pub(super) async fn stalls(bed: &Bed, node: usize, cause: &str) -> String {
     }
 }
 
-/// Sets or removes a variable of a node that is not running.
+/// Sets or removes an environment variable of a node that is not running.
 pub(super) fn set_variable(bed: &mut Bed, node: usize, name: &str, value: Option<&str>) {
     let env = &mut bed.fleet.plan_mut(node).env;
     env.retain(|(variable, _)| variable != name);

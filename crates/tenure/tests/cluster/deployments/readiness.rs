@@ -1,4 +1,5 @@
-//! A node is ready when the one that it replaces may stop. Its own faults make it unready, and shared ones do not.
+//! Tests of readiness. A node is ready once it is safe to stop the node that it replaces. A fault on the node itself
+//! makes it unready, but a fault that affects all nodes does not.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -18,7 +19,8 @@ use crate::support::cluster::{Bed, CALM, PATIENCE, until};
 
 const FEEDS: usize = 12;
 
-/// One node's route to the sink. It is open while the returned value is true.
+/// Routes one node's sink connections through a proxy of its own. Sending `false` on the returned channel cuts the
+/// connections, and sending `true` allows them again.
 async fn own_route(bed: &mut Bed, node: usize, is_open: bool) -> watch::Sender<bool> {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let (port, own_port) = (bed.postgres.port(), listener.local_addr().expect("an address").port());
@@ -67,7 +69,7 @@ async fn a_new_node_without_the_sinks_variable_takes_no_feed_and_is_named() {
     let (code, output) = run(&bed, 0, "cluster wait --timeout 0s");
     assert!(code == 1 && output.contains("node n3 cannot run"), "exit code {code}: {output}");
 
-    // The verdict does not depend on the one flow that was checked.
+    // The node stays unfit when the flow that it checked is suspended, because it then checks another flow.
     let checked = bed
         .all_feeds()
         .into_iter()
@@ -76,7 +78,7 @@ async fn a_new_node_without_the_sinks_variable_takes_no_feed_and_is_named() {
     bed.api().tell(&checked, "suspend").await.expect("the flow is suspended");
     let names_another = || async { !stalls(&bed, new, "although other nodes can").await.contains(&checked) };
     until("another flow is checked", PATIENCE, names_another).await;
-    // One flow may move between the old nodes, to even them out.
+    // Allow for one flow that moves between the old nodes to balance them.
     let flows = bed.flows().await;
     assert_eq!(bed.of(&flows, new), BTreeSet::new());
     assert!(bed.left_since(since).len() <= 2, "{:?} lost their reader", bed.left_since(since));
@@ -104,7 +106,7 @@ async fn a_new_node_that_cannot_log_in_or_write_is_not_ready_while_the_old_ones_
         ("reader", "CREATE ROLE reader LOGIN IN ROLE pg_read_all_data", "lacks SELECT, INSERT or UPDATE"),
         ("reader", "GRANT ALL ON tenure_flow_fence TO reader", "lacks INSERT on trades"),
         ("reader", "ALTER ROLE reader SET default_transaction_read_only = on", "read-only"),
-        // The old node's connections stay open, as after the rotation of a password.
+        // The old node's connections stay open, as they do after a password is rotated.
         ("app", "ALTER ROLE app NOLOGIN", "not permitted to log in"),
     ] {
         bed.postgres.sql(&bed.url, sql);
@@ -143,18 +145,19 @@ async fn a_node_that_loses_its_route_to_the_sink_gives_its_feeds_back_until_it_i
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_database_or_upstream_that_fails_for_all_nodes_moves_nothing() {
     let mut bed = running(3).await;
-    // Port 1 of the loopback address: no upstream listens there.
+    // Add a flow that fails on every node: nothing listens on port 1 of the loopback address.
     let mut dead = bed.document(0);
     (dead["id"], dead["source"]["tcp"]["address"]) = (json!("dead"), json!("127.0.0.1:1"));
     bed.api().put(&dead).await.expect("the flow is applied");
     let api = bed.api();
-    until("it is placed", PATIENCE, || async { api.flow("dead").await.is_ok_and(|it| it["node"].is_string()) }).await;
+    until("the flow is assigned", PATIENCE, || async { api.flow("dead").await.is_ok_and(|it| it["node"].is_string()) })
+        .await;
     let holders = async || -> Vec<_> { api.flows().await.expect("flows").into_values().map(|it| it.node).collect() };
     let before = holders().await;
 
     bed.postgres.stop();
     shows(&bed, 0, "flow ls", "sink_unreachable").await;
-    // Longer than it takes to find a node's own fault.
+    // Keep checking for longer than a node needs to detect a fault of its own.
     let start = Instant::now();
     while start.elapsed() < 3 * CALM {
         for node in bed.fleet.all() {

@@ -1,5 +1,5 @@
-//! A scripted rolling deployment under load, which stops an old node only when its successor is ready. Every node is
-//! an ephemeral server, and `--join` leads to the old and the new ones, as a service's DNS name does.
+//! A scripted rolling deployment under load, which stops an old node only when its successor is ready. Every node is an
+//! ephemeral server, and `--join` lists both the old and the new nodes, as a service's DNS name would.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -26,14 +26,14 @@ enum Store {
 struct Service {
     bed: Bed,
     store: Store,
-    /// The variables of a good revision.
+    /// The environment variables of a working revision.
     variables: Vec<(&'static str, String)>,
     old: Vec<usize>,
     cluster_id: String,
 }
 
 impl Service {
-    /// Three servers that run all feeds. The sink and the store ask for a password.
+    /// Starts three servers and runs all feeds on them. The sink and the store require a password.
     async fn running(store: Store) -> Service {
         let arguments: &[&str] =
             if store == Store::Embedded { &["--bootstrap-expect", "3", "--ephemeral"] } else { &[] };
@@ -52,7 +52,7 @@ impl Service {
         Service { cluster_id: service.cluster_id().await, old: first, ..service }
     }
 
-    /// Starts new nodes at once, with one variable changed or removed.
+    /// Starts `count` new nodes at once. `change` optionally overrides or removes one environment variable.
     fn start(&mut self, count: usize, change: Option<(&str, Option<&str>)>) -> Vec<usize> {
         let Service { bed, store, variables, .. } = self;
         let new: Vec<usize> = (0..count).map(|_| bed.plan("all")).collect();
@@ -82,7 +82,7 @@ impl Service {
         }
     }
 
-    /// Starts a bad revision, expects it to stall without touching a feed, and rolls it back.
+    /// Starts a broken revision, checks that it never becomes ready and interrupts no feed, and rolls it back.
     async fn stalls_with(&mut self, change: (&str, Option<&str>), cause: &str) {
         let since = self.bed.server.now();
         let new = self.start(SERVERS, Some(change));
@@ -115,7 +115,7 @@ impl Service {
         status["cluster_id"].as_str().expect("an id").to_owned()
     }
 
-    /// The same cluster runs all feeds, and has stored each record once.
+    /// Asserts that the original cluster still runs all feeds and has stored each record exactly once.
     async fn assert_intact(mut self) {
         assert_eq!(self.bed.even().await.len(), FEEDS);
         assert_eq!(self.cluster_id().await, self.cluster_id);
@@ -154,7 +154,8 @@ async fn missing_variable(mut service: Service) {
     service.assert_intact().await;
 }
 
-/// The embedded store has no password, so the sink's is wrong there.
+/// Deploys a wrong password for the store. The embedded store has no password, so in that case the sink's password is
+/// wrong instead.
 async fn wrong_password(mut service: Service) {
     let (name, url) = service.variables.last().cloned().expect("a URL");
     service.stalls_with((name, Some(&with_password(&url, "wrong"))), "password authentication failed").await;
@@ -172,7 +173,7 @@ async fn old_servers_frozen(mut service: Service) {
             let silent = service.bed.fleet.plan_of(service.old[0]).peer.to_string();
             figure(format!("Embedded waits: {}", stalls(&service.bed, new[0], &silent).await));
         }
-        // The new servers need nothing from the old ones, and take the feeds over meanwhile.
+        // With this store, the new servers need nothing from the frozen ones and take over their feeds during the wait.
         Store::Postgres => sleep(FREEZE).await,
     }
     for node in &service.old {

@@ -1,4 +1,5 @@
-//! What the status commands say about lost quorum, dead nodes and certificates, and documents that have to wait.
+//! Tests of how the status commands report lost quorum, dead nodes and expiring certificates, and of `--flows`
+//! documents that must wait for an old node to leave.
 
 use std::{
     fs,
@@ -30,7 +31,7 @@ async fn without_quorum_no_dead_node_is_called_leader_and_no_move_is_promised() 
     let cluster = bed.fleet.api(survivor).cluster().await.expect("the cluster's status");
     assert_eq!(cluster.leader(), None);
     let status = shows(&bed, survivor, "cluster status", "are gone").await;
-    // The reason why a member cannot be reached.
+    // The status also gives the reason why a member cannot be reached.
     assert!(status.contains(&format!("cannot reach {} at", bed.fleet.name(leader))), "{status}");
     shows(&bed, survivor, &format!("flow why {orphan}"), "only while the cluster has quorum").await;
 }
@@ -47,7 +48,7 @@ async fn a_killed_node_stays_listed_as_dead_until_it_is_back() {
     shows(&bed, 0, "cluster status", "dead nodes").await;
 
     bed.start(1).await;
-    until("it is live again", PATIENCE, || async { !run(&bed, 0, "node ls").1.contains("dead") }).await;
+    until("the node is live again", PATIENCE, || async { !run(&bed, 0, "node ls").1.contains("dead") }).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -79,7 +80,7 @@ async fn a_certificate_near_its_end_is_reported_until_it_is_renewed() {
     issue(90);
     let api = bed.api();
     let has_ended = || async { api.metric("tenure_cluster_complaints").await.is_ok_and(|count| count == Some(0.0)) };
-    until("the complaint ends", PATIENCE, has_ended).await;
+    until("the problem is no longer reported", PATIENCE, has_ended).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -93,7 +94,8 @@ async fn a_first_document_is_applied_when_the_last_node_of_release_0_2_0_has_lef
         .await;
 }
 
-/// `use_later_field` changes a PostgreSQL sink so that this release cannot read it.
+/// Checks that a document from `--flows` is postponed until the last node of `release` has left. `use_later_field`
+/// changes a PostgreSQL sink so that `release` cannot read it.
 async fn first_document_waits_for(release: &str, use_later_field: fn(&mut Value)) {
     let mut bed = Bed::new(1, 0, &FeedPlan::new(2)).await;
     let old = bed.plan("worker");

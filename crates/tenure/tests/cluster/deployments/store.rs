@@ -1,4 +1,5 @@
-//! A store in a database that is slow, throttles or rejects requests, and servers whose secret has changed.
+//! Tests of a store whose database is slow, throttles or rejects requests, and of servers whose cluster secret has
+//! changed.
 
 use std::{
     collections::BTreeSet,
@@ -30,7 +31,7 @@ use crate::support::cluster::{Bed, PATIENCE, figure, program, until};
 
 const FEEDS: usize = 6;
 
-/// Runs the program, and returns all that it prints.
+/// Runs a command, and returns its standard output followed by its standard error.
 fn output(command: &mut Command) -> String {
     let output = command.output().expect("the program runs");
     String::from_utf8([output.stdout, output.stderr].concat()).expect("text")
@@ -75,7 +76,7 @@ async fn slow_writes_within_the_rpc_timeout_keep_connections_and_start_new_flows
 
     apply(&mut bed, FEEDS).await;
     bed.even().await;
-    assert_eq!(connections(), before, "no connection was given up");
+    assert_eq!(connections(), before, "no connection was replaced");
     assert_eq!(bed.left_since(since), BTreeSet::new(), "no feed lost its reader");
 }
 
@@ -109,7 +110,7 @@ impl SlowLink {
             let mut buffer = vec![0; 16 * 1024];
             while let Ok(length @ 1..) = from_server.read(&mut buffer).await {
                 let due = Instant::now() + Duration::from_secs(self.is_slow.load(Ordering::Relaxed).into());
-                delay.send((due, buffer[..length].to_vec())).expect("the receiver lives as long");
+                delay.send((due, buffer[..length].to_vec())).expect("the receiver outlives the sender");
             }
         };
         let deliver = async {
@@ -155,7 +156,7 @@ async fn a_longer_session_alone_is_enough_for_a_database_that_responds_slowly() 
         assert_eq!(after[id].token, flow.token, "the session that holds {id} was kept");
     }
     assert!(logins > 0);
-    assert_eq!(link.connections.load(Ordering::Relaxed), logins, "nobody logged in again");
+    assert_eq!(link.connections.load(Ordering::Relaxed), logins, "no node logged in again");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -200,21 +201,21 @@ async fn a_server_with_another_secret_waits_while_the_old_servers_run() {
     })
     .await;
 
-    // The documented rotation: both secrets everywhere, and then only the new one.
+    // Follow the documented rotation: first give every server both secrets, then only the new one.
     let both = plan(&mut bed, &format!("{new} {old}"));
     bed.start(both).await;
     assert!(!bed.fleet.api(changed).is_ready().await, "the first server still rejects the new secret");
     bed.kill(first);
     bed.fleet.ready(changed, PATIENCE).await.expect("all running servers accept the new secret");
 
-    // The lease rows of servers that were killed do not block.
+    // Lease rows left behind by killed servers do not block a server with a different secret.
     bed.kill(both);
     bed.kill(changed);
     let last = plan(&mut bed, &third);
     bed.start(last).await;
 }
 
-/// What the proxy in front of DynamoDB Local does.
+/// How the proxy in front of DynamoDB Local handles requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 enum Mode {
     #[default]
@@ -222,7 +223,7 @@ enum Mode {
     Throttle,
     InternalError,
     DenyTransactions,
-    /// Describes the table as a global table with this consistency.
+    /// Reports the table as a global table with this consistency mode.
     Global(&'static str),
 }
 
@@ -234,7 +235,8 @@ struct DynamoDbProxy {
 }
 
 impl DynamoDbProxy {
-    /// Returns the proxy, and a cluster with one node that is planned to use it.
+    /// Starts the proxy. Returns it together with a cluster and that cluster's only node, which is configured to use
+    /// the proxy but not yet started.
     async fn with_cluster(local: &DynamoDbLocal) -> (Arc<DynamoDbProxy>, Bed, usize) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let endpoint = listener.local_addr().expect("an address");
@@ -291,14 +293,15 @@ impl DynamoDbProxy {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failing_dynamodb_table_gets_no_more_requests_than_at_rest() {
-    /// Five polls of the leases, five of the log, and a renewal with its read. A busy machine sends fewer.
+    /// Requests per second from an idle node: five polls of the leases, five polls of the log, and one lease renewal
+    /// with its read. A busy machine sends fewer.
     const AT_REST: f64 = 12.0;
     let local = DynamoDbLocal::start();
     let (proxy, mut bed, node) = DynamoDbProxy::with_cluster(&local).await;
     bed.start(node).await;
     for (mode, error) in [(Mode::Throttle, "ThrottlingException"), (Mode::InternalError, "InternalServerError")] {
         proxy.set(mode);
-        // The first retries are quick by design.
+        // The first retries are quick by design, so only the second measurement is checked.
         let (first, later) = (proxy.requests_per_second().await, proxy.requests_per_second().await);
         figure(format!("{mode:?}: {first:.1} requests a second at first, then {later:.1}; {AT_REST} at rest"));
         assert!(later <= AT_REST * 1.25, "{mode:?}: {later:.1} requests a second");
@@ -318,7 +321,7 @@ async fn a_missing_dynamodb_permission_is_named_in_the_log_and_the_status() {
     let (api, document) = (bed.api(), bed.document(0));
     let is_named = || async { api.put(&document).await.is_err_and(|error| error.to_string().contains("AccessDenied")) };
     until("the response to a change names the error", PATIENCE, is_named).await;
-    // The error is reported for as long as somebody tries to write.
+    // The error is only reported while writes are being attempted, so keep trying in the background.
     tokio::spawn(async move {
         while api.put(&document).await.is_err() {
             sleep(Duration::from_millis(100)).await;

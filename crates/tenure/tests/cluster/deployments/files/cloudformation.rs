@@ -6,7 +6,7 @@ use serde_json::{Map, Value};
 
 pub(super) struct Stack {
     template: Value,
-    /// The values of parameters that are not left at their defaults, and of pseudo parameters.
+    /// Values of the pseudo parameters, and of the parameters whose defaults are overridden.
     parameters: BTreeMap<&'static str, &'static str>,
 }
 
@@ -23,12 +23,12 @@ impl Stack {
         Stack { template: serde_saphyr::from_str(template).expect("plain YAML"), parameters }
     }
 
-    /// The evaluated properties of a resource.
+    /// Returns the properties of a resource, with all intrinsic functions evaluated.
     pub(super) fn properties(&self, resource: &str) -> Value {
         self.evaluate(&self.template["Resources"][resource]["Properties"])
     }
 
-    /// What `Ref` returns. A resource gets a name of the form that CloudFormation generates.
+    /// Evaluates `Ref` for a parameter or a resource. A resource gets a name of the form that CloudFormation generates.
     pub(super) fn reference(&self, name: &str) -> String {
         if self.template["Resources"][name].is_object() {
             return format!("tenure-{name}-1A2B3C");
@@ -41,7 +41,7 @@ impl Stack {
         format!("{}.{attribute}", self.reference(resource))
     }
 
-    /// `AWS::NoValue` becomes null, and is removed from lists.
+    /// Evaluates all intrinsic functions in `value`. `AWS::NoValue` becomes null, and is removed from lists.
     fn evaluate(&self, value: &Value) -> Value {
         match value {
             Value::Array(items) => items.iter().map(|item| self.evaluate(item)).filter(|it| !it.is_null()).collect(),

@@ -14,7 +14,7 @@ use tenure_fleet::{client::Api, ports::Ports};
 
 use crate::support::cluster::{PATIENCE, figure, program, until};
 
-/// A file of the repository.
+/// Returns the full path of a file, given its path from the repository's root.
 pub(super) fn source(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path)
 }
@@ -23,7 +23,7 @@ pub(super) fn read(path: &str) -> String {
     fs::read_to_string(source(path)).expect(path)
 }
 
-/// A command that inherits no settings, proxy or account from the person who runs the tests.
+/// Returns a command that inherits no settings, proxy or credentials from the user who runs the tests.
 pub(super) fn isolated(program: impl AsRef<Path>) -> Command {
     let mut command = Command::new(program.as_ref());
     let inherited = std::env::vars_os().filter(|(name, _)| name == "PATH" || name == "HOME");
@@ -38,21 +38,21 @@ pub(super) fn isolated(program: impl AsRef<Path>) -> Command {
     command
 }
 
-/// The standard output of a command that must have succeeded.
+/// Asserts that a command succeeded, and returns its standard output.
 #[track_caller]
 pub(super) fn stdout(output: Output) -> String {
     assert!(output.status.success(), "{output:?}");
     String::from_utf8(output.stdout).expect("UTF-8")
 }
 
-/// The argument of an instruction in the image's Dockerfile.
+/// Returns the argument of the instruction `name` in the image's Dockerfile.
 fn instruction(name: &str) -> String {
     let dockerfile = read("packaging/Dockerfile");
     let argument = dockerfile.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
     argument.unwrap_or_else(|| panic!("the Dockerfile has no {name}")).to_owned()
 }
 
-/// The same for an instruction whose argument is a list.
+/// Returns the argument of a Dockerfile instruction that takes a JSON list, such as `CMD` or `VOLUME`.
 pub(super) fn image_list(name: &str) -> Vec<String> {
     serde_json::from_str(&instruction(name)).expect("a JSON list")
 }
@@ -60,7 +60,7 @@ pub(super) fn image_list(name: &str) -> Vec<String> {
 /// A container as a deployment file describes it.
 #[derive(Default)]
 pub(super) struct Container {
-    /// The host name by which other containers reach it.
+    /// The host name by which other containers reach this container.
     pub(super) host: String,
     pub(super) command: Vec<String>,
     pub(super) env: BTreeMap<String, String>,
@@ -71,7 +71,7 @@ pub(super) struct Container {
 }
 
 impl Container {
-    /// A container of Tenure's image. `arguments` replace the image's `CMD` unless there are none.
+    /// Returns a container that runs Tenure's image. `arguments` replace the image's `CMD` unless they are empty.
     pub(super) fn of_tenure(host: &str, arguments: Vec<String>) -> Container {
         let arguments = if arguments.is_empty() { image_list("CMD") } else { arguments };
         let variable = instruction("ENV");
@@ -84,28 +84,28 @@ impl Container {
         }
     }
 
-    /// The ports on which it listens for other containers.
+    /// Returns the ports on which this container listens for other containers.
     fn ports(&self) -> impl Iterator<Item = &str> {
         self.command.iter().chain(self.env.values()).filter_map(|value| value.strip_prefix("0.0.0.0:"))
     }
 }
 
-/// A network of containers. Their processes are killed when it is dropped.
+/// A network of containers. Their processes are killed when the deployment is dropped.
 pub(super) struct Deployment {
     dir: tempfile::TempDir,
     containers: BTreeMap<String, Container>,
-    /// The loopback addresses that stand for each `host:port`, separated by commas.
+    /// Maps each `host:port` to the comma-separated loopback addresses that replace it.
     addresses: BTreeMap<String, String>,
     processes: BTreeMap<String, Child>,
 }
 
 impl Deployment {
-    /// Gives each port of the containers a loopback address. Starts nothing.
+    /// Assigns a loopback address to each port of the containers, without starting them.
     pub(super) fn new(containers: Vec<Container>) -> Deployment {
         Deployment::in_dir(tempfile::tempdir().expect("a directory"), containers)
     }
 
-    /// The same with the containers' volumes in `dir`.
+    /// Like `new`, but keeps the containers' volumes in `dir`.
     pub(super) fn in_dir(dir: tempfile::TempDir, containers: Vec<Container>) -> Deployment {
         let mut ports = Ports::new().expect("ports");
         let mut addresses = BTreeMap::new();
@@ -118,7 +118,7 @@ impl Deployment {
         Deployment { dir, containers, addresses, processes: BTreeMap::new() }
     }
 
-    /// Makes a further `host:port` stand for these addresses.
+    /// Maps an additional `host:port` to these addresses.
     pub(super) fn alias(&mut self, name: &str, addresses: &[SocketAddr]) {
         let addresses: Vec<String> = addresses.iter().map(SocketAddr::to_string).collect();
         self.addresses.insert(name.to_owned(), addresses.join(","));
@@ -133,7 +133,8 @@ impl Deployment {
         Api::at(self.address(host, 7070)).patient(Duration::from_secs(10))
     }
 
-    /// Replaces every `host:port` in a text. Fails on an unknown one, so that no process dials another machine.
+    /// Replaces every `host:port` in `text` with its loopback addresses. Panics on an unknown one, so that no process
+    /// connects to another machine.
     fn with_loopback_addresses(&self, text: &str) -> String {
         let is_separator = |c: char| c.is_whitespace() || "\",@/".contains(c);
         let replace = |piece: &str| {
@@ -149,12 +150,14 @@ impl Deployment {
         text.split_inclusive(is_separator).map(replace).collect()
     }
 
-    /// Translates an argument or the value of a variable.
+    /// Translates the addresses or the path in an argument or environment variable from the container's view to this
+    /// machine's.
     fn translate(&self, container: &Container, value: &str) -> String {
         if !value.starts_with('/') {
             return self.with_loopback_addresses(&value.replace("0.0.0.0:", &format!("{}:", container.host)));
         }
-        // The root file system is read-only, and has no file of the deployment.
+        // A path must be inside a mount, because the container's root file system is read-only and contains none of the
+        // deployment's files.
         let mut mounts = container.volumes.iter().chain(container.files.keys());
         assert!(
             mounts.any(|mount| Path::new(value).starts_with(mount)),
@@ -164,7 +167,8 @@ impl Deployment {
         format!("{}{value}", self.dir.path().join(&container.host).display())
     }
 
-    /// A command in a container. It is killed if the test's thread ends first.
+    /// Returns a command that runs as if inside the container `host`. The process is killed if the test's thread exits
+    /// first.
     pub(super) fn exec(&self, host: &str, line: &[impl AsRef<str>]) -> Command {
         let container = &self.containers[host];
         let mut command = isolated("setpriv");
@@ -185,7 +189,7 @@ impl Deployment {
         command
     }
 
-    /// Starts a container, or starts it again with the volumes that it had.
+    /// Starts a container. A restarted container keeps its volumes.
     pub(super) fn start(&mut self, host: &str) {
         let container = &self.containers[host];
         for volume in &container.volumes {
