@@ -1,4 +1,4 @@
-//! Directors that other machines could reach.
+//! Tests of authentication and TLS on directors that listen on a non-loopback address.
 
 use std::process::Command;
 
@@ -11,12 +11,12 @@ use crate::support::{
 
 const SECRET: &str = "0123456789abcdef0123456789abcdef";
 
-/// Two that are not started yet, and their URLs.
+/// Configures two directors with a cluster secret, without starting them. Returns them and their HTTPS URLs.
 fn protected() -> (Federation, Vec<String>) {
     let mut all = Federation::planned(2);
     let secure = Vec::from_iter(all.urls.iter().map(|url| url.replace("http:", "https:")));
     for n in 0..2 {
-        // Loopback, in a spelling that does not count as such.
+        // This IPv4-mapped address is on loopback, but Tenure treats it as reachable from other machines.
         all.set(n, "TENURE_LISTEN", format!("[::ffff:127.0.0.1]:{}", all.fleet.plan_of(n).api.port()));
         all.set(n, "TENURE_ADVERTISE", "127.0.0.1");
         all.set(n, "TENURE_SECRET", SECRET);
@@ -74,7 +74,7 @@ async fn tokens_advertise_one_service_with_its_paths_and_do_nothing_else() {
     assert_eq!([put(&own, "files.eu", "/v2.0"), put(&own, "files.eu", "/data/eu/fr")], ["200"; 2]);
     assert_eq!(call("", "POST", "/data/eu/fr/a", &flows), "307");
     let list = format!("director ads --directors {}", secure[1]);
-    until("the other one knows", PATIENCE, async || tenure(&list).contains("/data/eu/fr")).await;
+    until("the other director has the advertisement", PATIENCE, async || tenure(&list).contains("/data/eu/fr")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -95,5 +95,5 @@ async fn clients_are_shown_the_operators_certificate_while_nodes_go_by_the_secre
     curl.args(["-fsS", "--noproxy", "*", "--oauth2-bearer", tenure("token ci --read-only").trim(), "--cacert"]);
     curl.arg(all.dir.path().join("TENURE_TLS_CERT")).arg(format!("{}/v1/ads", secure[1]));
     let api = all.fleet.plan_of(node).api.to_string();
-    until("the other one knows the node", PATIENCE, || std::future::ready(output(&mut curl).contains(&api))).await;
+    until("the other director lists the node", PATIENCE, || std::future::ready(output(&mut curl).contains(&api))).await;
 }

@@ -1,4 +1,4 @@
-//! The loops of docs/directors.md, as they stand there.
+//! Runs the example scripts in docs/directors.md that advertise a service in a loop, as they are written there.
 
 use std::{os::unix::process::CommandExt, process::Command};
 
@@ -11,7 +11,7 @@ use crate::support::{
     federation::{Federation, output},
 };
 
-const MANUAL: &str = include_str!("../../../../../docs/directors.md");
+const MANUAL: &str = include_str!("../../../../../docs/how-to/directors.md");
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_loop_of_the_manual_advertises_and_outlives_its_first_director() {

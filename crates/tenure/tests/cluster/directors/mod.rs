@@ -1,4 +1,5 @@
-//! Directors as real processes. The simulator holds them to their seconds; here times are shown.
+//! Tests of directors that run as real processes. The simulator enforces their time limits; these tests only print the
+//! times that they measure.
 
 mod access;
 mod manual;
@@ -20,7 +21,7 @@ use crate::support::{
     federation::{Federation, ad},
 };
 
-/// Serves it for as long as the test runs. Gives its URL.
+/// Serves `router` until the test ends, and returns its URL.
 async fn serve(router: Router) -> String {
     let port = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", port.local_addr().unwrap());
@@ -41,20 +42,24 @@ async fn from_one_url_each_lists_three_and_asks_two_under_whatever_names() {
     all.all_have("settled", 1).await;
     let rates = futures_util::future::join_all((0..3).map(async |n| {
         let (start, before) = (Instant::now(), all.metric(n, "questions_total").await);
-        until("it asks", PATIENCE, async || all.metric(n, "questions_total").await >= before + 20.0).await;
+        until("the director has sent 20 more sync requests", PATIENCE, async || {
+            all.metric(n, "questions_total").await >= before + 20.0
+        })
+        .await;
         assert_eq!(all.ask(n, "/v1/directors").await.matches("url").count(), 3);
         20.0 / start.elapsed().as_secs_f64()
     }))
     .await;
     assert!(rates.iter().all(|rate| *rate < 2.6), "{rates:?}");
     assert!(all.ask(0, "/nothing").await.starts_with("404"));
-    figure(format!("questions a second: {rates:.1?}\n{}", all.tenure("director ls")));
+    figure(format!("sync requests a second: {rates:.1?}\n{}", all.tenure("director ls")));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_ad_is_relayed_between_two_that_are_cut_off_from_each_other() {
     let mut all = Federation::planned(3);
-    // The first and the third are known by filters that let nobody in but the second.
+    // The first and third directors advertise the address of a proxy that only forwards requests from the second
+    // director.
     for n in [0, 2] {
         let (http, behind, second) = (all.http.clone(), format!("{}/v1/sync", all.urls[n]), all.urls[1].clone());
         let filter = move |question: String| {
@@ -67,7 +72,10 @@ async fn an_ad_is_relayed_between_two_that_are_cut_off_from_each_other() {
     let all = all.started().await;
     all.advertise(0, "files", &ad("files", "/data")).await;
     let took = all.all_say("/data/a%20b?c=%2f", "307 http://files.example/data/a%20b?c=%2f").await;
-    until("the cut was met", PATIENCE, async || all.fleet.plan_of(2).last_words(99).contains("502")).await;
+    until("the third director logs a blocked request", PATIENCE, async || {
+        all.fleet.plan_of(2).last_words(99).contains("502")
+    })
+    .await;
     figure(format!("the third redirects after {took:.1?}"));
 }
 
@@ -77,7 +85,8 @@ async fn a_restart_of_each_gives_only_redirects_and_one_of_all_no_404() {
     let mut callers = all.crowd(services);
     all.all_have("offered", services).await;
     all.all_have("settled", 1).await;
-    // By status: 0 if nobody listened, 1 if it led elsewhere.
+    // Count the responses by HTTP status. 0 means that no director was listening, and 1 means a redirect to the wrong
+    // URL.
     let seen = Arc::new(Mutex::new(BTreeMap::<u16, u64>::new()));
     let (urls, http, notes) = (all.urls.clone(), all.http.clone(), Arc::clone(&seen));
     callers.spawn(async move {
@@ -99,10 +108,10 @@ async fn a_restart_of_each_gives_only_redirects_and_one_of_all_no_404() {
     for n in 0..3 {
         back.push(all.restart(n).await);
         let before = asked();
-        until("the client asks on", PATIENCE, async || asked() > before + 1000).await;
+        until("the client has sent 1,000 more requests", PATIENCE, async || asked() > before + 1000).await;
     }
     let one_by_one = std::mem::take(&mut *seen.lock().unwrap());
-    figure(format!("{services} services; each listened again after {back:.2?}; answers {one_by_one:?}"));
+    figure(format!("{services} services; each director listened again after {back:.2?}; responses {one_by_one:?}"));
     assert!(one_by_one.keys().eq(&[307]));
 
     all.restart_all().await;
@@ -111,7 +120,7 @@ async fn a_restart_of_each_gives_only_redirects_and_one_of_all_no_404() {
     let took = start.elapsed();
     all.all_have("settled", 1).await;
     let at_once = seen.lock().unwrap().clone();
-    figure(format!("all at once: complete after {took:.1?}; answers {at_once:?}"));
+    figure(format!("all at once: complete after {took:.1?}; responses {at_once:?}"));
     assert!(at_once.keys().all(|status| [0, 307, 503].contains(status)));
 }
 

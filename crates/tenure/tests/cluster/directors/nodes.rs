@@ -1,4 +1,4 @@
-//! Flows are found when their cluster cannot say where they are.
+//! Directors can still locate flows when the cluster has lost quorum or all of its servers.
 
 use tenure_fleet::feeds::FeedPlan;
 
@@ -22,23 +22,31 @@ async fn flows_are_found_without_a_quorum_and_without_any_server() {
     let get = async |url: String| said(http.get(url).send().await.unwrap()).await;
     for (node, api) in apis.iter().enumerate() {
         all.all_say(&locate(node), &format!("307 {}", home(node))).await;
-        until("it knows both", PATIENCE, async || get(format!("{api}/v1/directors")).await.contains(&all.urls[1]))
-            .await;
+        until("the node has discovered the second director", PATIENCE, async || {
+            get(format!("{api}/v1/directors")).await.contains(&all.urls[1])
+        })
+        .await;
     }
 
-    // The one director that the nodes were told goes, too. Frozen first, neither server sees the other die.
+    // Also kill the only director that the nodes were configured with. Freeze both servers before killing them, so that
+    // neither sees the other die.
     all.processes[0] = None;
     (0..2).for_each(|node| bed.fleet.freeze(node).unwrap());
     (0..2).for_each(|node| _ = bed.kill(node));
     for dead in 0..2 {
         all.all_say(&locate(dead), "last heard").await;
-        until("the server knows", PATIENCE, async || get(apis[2].clone() + &locate(dead)).await.starts_with("503"))
-            .await;
+        until("the surviving server returns 503 for the dead node's flow", PATIENCE, async || {
+            get(apis[2].clone() + &locate(dead)).await.starts_with("503")
+        })
+        .await;
     }
     for answer in [all.ask(1, &locate(2)).await, get(apis[2].clone() + &locate(2)).await] {
         assert!(answer.starts_with(&format!("307 {}", home(2))), "{answer}");
     }
-    figure(format!("two of three killed: 307 to the third; for theirs {}", all.ask(1, &locate(0)).await));
+    figure(format!(
+        "two of three servers killed: 307 to the third; for the dead servers' flows {}",
+        all.ask(1, &locate(0)).await
+    ));
 
     bed.fleet.freeze(2).unwrap();
     assert!(get(home(3)).await.starts_with("200"), "the worker does not wait for a server that hangs");
@@ -49,5 +57,5 @@ async fn flows_are_found_without_a_quorum_and_without_any_server() {
     assert!(own.starts_with("200") && own.contains(r#""state":"running""#), "{own}");
     assert!(get(apis[3].clone() + &locate(3)).await.starts_with("307"));
     assert!(get(apis[3].clone() + &locate(2)).await.starts_with("503"));
-    figure(format!("all servers killed: 307 to the worker, which says {own:.70}"));
+    figure(format!("all servers killed: 307 to the worker, which responds with {own:.70}"));
 }
