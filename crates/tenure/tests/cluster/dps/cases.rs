@@ -1,4 +1,5 @@
-//! The ten synchronous push cases of the protocol's test kit, and what it does not ask: repeats, wrong calls, data.
+//! The ten synchronous push cases of the Data Plane Signaling test kit, plus checks that the kit leaves out: repeated
+//! requests, invalid requests, and the delivered data.
 
 use std::{cell::Cell, time::Duration};
 
@@ -11,7 +12,8 @@ use crate::support::{
     plane::{ControlPlane, data_plane},
 };
 
-/// What follows the beginning, for a consumer and for a provider.
+/// The test kit's cases: a name, and the requests that follow the start of the transfer, each with the expected state.
+/// Every case runs once as a consumer and once as a provider.
 const CASES: [(&str, &[(&str, &str)]); 5] = [
     ("01-01", &[]),
     ("01-02", &[("terminate", "TERMINATED")]),
@@ -20,7 +22,7 @@ const CASES: [(&str, &[(&str, &str)]); 5] = [
     ("03-01", &[("completed", "COMPLETED")]),
 ];
 
-/// As that release candidate of the protocol spells it.
+/// Converts `message` to the field names used by release candidate number `candidate` of the protocol.
 fn spelled(mut message: Value, candidate: usize) -> Value {
     let members = message.as_object_mut().unwrap();
     for (_, new, old) in

@@ -1,4 +1,4 @@
-//! The sink `http`, the source `ingest` and finite feeds, without any control plane.
+//! Tests of the `http` sink, the `ingest` source and finite feeds, without a control plane.
 
 use serde_json::json;
 use tenure_fleet::feeds::FeedPlan;
@@ -25,18 +25,21 @@ async fn a_finite_flow_ends_when_its_receiver_has_everything_and_goes_on_from_th
     receiver.book().answers.insert("in".to_owned(), vec![403, 429]);
     api.put(&flow("1")).await.unwrap();
     let is_complete = async || api.flow("f").await.unwrap()["reason"]["code"] == "completed";
-    until("its end", PATIENCE, &is_complete).await;
+    until("the flow completes", PATIENCE, &is_complete).await;
     let posts = receiver.posts("in");
     assert_eq!(posts[0].0["idempotency-key"], posts[1].0["idempotency-key"]);
     assert_eq!(receiver.numbers("in"), [1, 1, 1]);
     api.put(&flow("3")).await.unwrap();
     api.tell("f", "resume").await.unwrap();
     receiver.gets("in", 4).await;
-    until("its second end", PATIENCE, &is_complete).await;
+    until("the flow completes again", PATIENCE, &is_complete).await;
     assert_eq!(receiver.numbers("in"), [1, 1, 1, 2, 3]);
     api.call(reqwest::Method::DELETE, "/v1/flows/f", None).await.unwrap();
     api.put(&flow("1")).await.unwrap();
-    until("a new flow begins anew", PATIENCE, async || receiver.numbers("in") == [1, 1, 1, 2, 3, 1]).await;
+    until("the recreated flow starts from the beginning", PATIENCE, async || {
+        receiver.numbers("in") == [1, 1, 1, 2, 3, 1]
+    })
+    .await;
 }
 
 #[tokio::test]

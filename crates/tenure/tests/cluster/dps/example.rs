@@ -1,4 +1,4 @@
-//! The example does what the manual says.
+//! The script `examples/dps/quorum` behaves as the manual describes.
 
 use std::process::Command;
 

@@ -1,4 +1,4 @@
-//! The data plane, between a control plane and receivers that are played here.
+//! Tests of Tenure as a data plane (Data Plane Signaling), with a mock control plane and mock receivers.
 
 mod cases;
 mod connectors;

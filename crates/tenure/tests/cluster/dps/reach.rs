@@ -1,4 +1,5 @@
-//! A message has nothing called that its operator does not allow. Every address here is a server of the test.
+//! A control plane's message cannot make a node connect to an address that the operator has not allowed. Every address
+//! used here belongs to a server that the test starts.
 
 use serde_json::json;
 use tenure_fleet::feeds::FeedPlan;
@@ -44,11 +45,12 @@ async fn no_address_out_of_a_message_is_called_outside_reach() {
     assert!(plane.partner.posts("elsewhere").is_empty());
     assert_eq!(plane.call(0, "t/resume", &json!({ "dataAddress": { "endpoint": unlisted.url } })).await.0, 400);
 
-    // As when a name has come to mean something else: whoever dials judges again.
+    // The sink checks the address again when it connects, in case a host name has since come to resolve to a forbidden
+    // address.
     let mut flow = bed.document(0);
     flow["sink"] = json!({ "http": { "url": unlisted.url, "reach": ["127.0.0.1/32"] } });
     api.put(&flow).await.unwrap();
-    until("a refusal", PATIENCE, async || {
+    until("the sink rejects the address", PATIENCE, async || {
         api.flow(bed.server.name(0)).await.unwrap().to_string().contains("sink_unreachable")
     })
     .await;

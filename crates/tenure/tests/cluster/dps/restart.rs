@@ -1,4 +1,4 @@
-//! A rolling restart is noticed by neither side.
+//! Neither the control plane nor the receivers notice a rolling restart.
 
 use std::{cell::Cell, time::Duration};
 
@@ -28,7 +28,7 @@ async fn a_rolling_restart_fails_no_call_and_neither_loses_nor_repeats_a_row() {
         }
         is_over.set(true);
     };
-    // One that is answered with anything but 200 ends the test.
+    // Any response other than 200 fails the test.
     let calls = async {
         let mut calls = 0;
         for id in ids.iter().cycle().take_while(|_| !is_over.get()) {

@@ -1,4 +1,4 @@
-//! After the 200 of a stop nothing arrives.
+//! Once a request to stop a transfer has returned 200, no more data reaches the receiver.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,8 @@ use crate::support::{
 
 const STOPS: usize = 100;
 
-/// The worker holds every flow, and the server is called.
+/// Starts `STOPS` transfers to a receiver that responds with `status`. The worker holds every flow, while the control
+/// plane sends its requests to the server.
 async fn running(answer: u16) -> (Bed, ControlPlane, Vec<String>) {
     let (bed, plane) = data_plane(&["server", "worker"], &FeedPlan::new(STOPS), true).await;
     let ids: Vec<String> = bed.server.names().map(str::to_owned).collect();
@@ -57,7 +58,7 @@ async fn a_frozen_holder_sends_nothing_when_it_wakes() {
 #[tokio::test]
 async fn a_dead_receiver_holds_up_no_stop_and_gets_nothing_when_it_is_back() {
     let (_bed, plane, ids) = running(503).await;
-    stay_silent("before a dead receiver", &plane, &ids, 1, async || plane.partner.book().answers.clear()).await;
+    stay_silent("with a dead receiver", &plane, &ids, 1, async || plane.partner.book().answers.clear()).await;
 }
 
 #[tokio::test]
