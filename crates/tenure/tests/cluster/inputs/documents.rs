@@ -1,4 +1,4 @@
-//! What `check` accepts and refuses.
+//! Tests of which flow documents `tenure check` accepts and which it rejects.
 
 use serde_json::{Value, json};
 

@@ -1,4 +1,5 @@
-//! Secrets, and text that must stay text.
+//! Tests of how secrets are read and protected, and that control characters in untrusted text never reach a terminal or
+//! the log.
 
 use serde_json::{Value, json};
 
@@ -7,7 +8,7 @@ use super::{
     upstream::{Upstream, header},
 };
 
-/// A flow that sends this secret to its upstream.
+/// Returns a flow that sends `secret` to its upstream.
 fn sending(upstream: &Upstream, secret: Value) -> Value {
     let source = json!({ "tcp": { "address": upstream.address.to_string(), "hello": "AUTH {key}\n" } });
     let mut document = flow(source, json!({}), json!({}));
@@ -122,7 +123,7 @@ async fn control_characters_reach_neither_the_terminal_nor_the_log() {
     });
     let mut document = flow(json!({ "http": { "url": upstream.url("http") } }), json!({}), json!({}));
     document["labels"] = json!({ "a": "\x1b]0;TITLE\x07" });
-    // Colours are forced, or the command line would strip escape sequences from a pipe by itself.
+    // Force colours. Otherwise the command line would strip all escape sequences, because its output is a pipe.
     let node = Node::start_with(&[("CLICOLOR_FORCE", "1")], "").await;
     node.apply(&document).await;
     node.reports("TITLE").await;

@@ -1,4 +1,4 @@
-//! The details of HTTP sources and event streams.
+//! Tests of edge cases in HTTP sources and server-sent event streams.
 
 use std::{thread::sleep, time::Duration};
 

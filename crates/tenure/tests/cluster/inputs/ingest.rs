@@ -1,4 +1,4 @@
-//! A 2xx means that all of the body is kept.
+//! Tests of the `ingest` source. A 2xx response means that the entire request body has been stored.
 
 use serde_json::json;
 

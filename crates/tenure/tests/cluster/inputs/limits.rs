@@ -1,4 +1,4 @@
-//! Oversized input is refused, and the node keeps answering.
+//! Oversized input is rejected, and the node keeps responding.
 
 use std::{io::Write as _, net::TcpStream};
 
@@ -78,7 +78,7 @@ async fn unfinished_bodies_share_a_budget() {
     let body = [head.as_bytes(), &vec![b' '; 59_000_000]].concat();
     let send = |_| {
         let mut stream = TcpStream::connect(node.plan.api).unwrap();
-        // The node may refuse it halfway.
+        // Ignore a write error, because the node may reject the request partway through its body.
         drop(stream.write_all(&body));
         stream
     };
@@ -103,7 +103,7 @@ async fn idle_connections_do_not_lock_out_the_api() {
 
 #[tokio::test]
 async fn work_grows_with_the_input_and_no_faster() {
-    // A process that needs more processor time is killed.
+    // The kernel kills the node if it uses more than 30 seconds of CPU time.
     let node = Node::limited("--cpu=30").await;
     node.write("flows.yaml", (0..25_000).map(|n| format!("- {{ id: a{n}, sourc: 1 }}\n")).collect::<String>());
     let (code, output) = node.cli("check flows.yaml");

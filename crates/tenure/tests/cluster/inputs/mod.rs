@@ -1,8 +1,8 @@
-//! What one node does with awkward feeds, files and documents: nothing is lost, changed or doubled in silence, and
-//! nothing crashes it.
+//! Tests of how a single node handles awkward feeds, files and documents. No data may be silently lost, changed or
+//! duplicated, and no input may crash the node.
 //!
-//! These tests use only the command line and the API. To run them against another release, set `TENURE_TEST_PROGRAM`
-//! to its binary.
+//! These tests use only the command line and the API. To run them against another release, set `TENURE_TEST_PROGRAM` to
+//! its binary.
 
 mod documents;
 mod guards;

@@ -1,4 +1,5 @@
-//! Late, equal and textual positions, and positions that move without rows.
+//! Tests of positions that arrive out of order, are shared by several records, are text, or advance although no row is
+//! stored.
 
 use std::{thread::sleep, time::Duration};
 
@@ -24,7 +25,8 @@ async fn records_that_overtake_each_other_are_all_stored() {
 
 #[tokio::test]
 async fn records_that_share_a_position_are_stored_once_each() {
-    // Each connection starts with the records at the stored position, and ends between two of one position.
+    // Every position is shared by two records. Each connection starts with the records at the stored position, and
+    // closes between the two records of a later position.
     let upstream = Upstream::start(|mut client| {
         let numbers = (client.position() * 2..100).take(25);
         client.send(numbers.map(|n| format!("{{\"seq\":{},\"n\":{n}}}\n", n / 2)).collect::<String>());
@@ -77,7 +79,8 @@ async fn a_connection_that_delivered_records_resets_the_backoff() {
         sleep(Duration::from_millis(1200));
     });
     let node = Node::running(&flow(upstream.tcp(), increasing(), json!({ "seq": "/seq" }))).await;
-    // Twenty pauses that grow to 30 seconds take several minutes.
+    // This takes twenty connections. If the backoff were not reset, it would grow to 30 seconds and the test would take
+    // several minutes.
     assert_eq!(node.rows("seq", 400).await[399], "400");
 }
 

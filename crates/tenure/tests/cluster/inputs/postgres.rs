@@ -1,4 +1,4 @@
-//! Dates, types, locked tables and certificate authorities of PostgreSQL sinks.
+//! Tests of how PostgreSQL sinks handle dates, column types, locked tables and certificate authorities.
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, date_time_ymd};
 use serde_json::{Value, json};
@@ -97,7 +97,8 @@ async fn a_locked_table_is_named_and_the_other_tables_go_on() {
     assert_eq!(postgres.sql(&url, "SELECT count(*) = max(seq::int) FROM locked"), "t");
 }
 
-/// A server, and the authority that issued its certificate and is valid until that year.
+/// Starts a PostgreSQL server with TLS. Returns the server and the PEM certificate of its certificate authority, which
+/// expires at the start of the year `until`.
 fn with_authority(until: i32) -> (Postgres, String) {
     let mut authority = CertificateParams::new([]).unwrap();
     authority.distinguished_name.push(DnType::CommonName, format!("authority until {until}"));

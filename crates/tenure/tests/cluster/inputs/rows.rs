@@ -1,4 +1,4 @@
-//! Row files of catalogs: values arrive as written, and errors name their cause.
+//! Tests of catalogs that read their rows from a file: values are used exactly as written, and errors name their cause.
 
 use serde_json::{Value, json};
 
@@ -18,7 +18,7 @@ pub(super) fn catalog(from: Value) -> Value {
     json!({ "catalog": "c", "from": from, "every": "1s", "removals": { "after": "1s" }, "flow": flow })
 }
 
-/// Writes a file of rows, and `catalog.json` for it.
+/// Writes a file of rows, and a `catalog.json` that reads that file. Returns the catalog.
 pub(super) fn write_rows(node: &Node, name: &str, rows: impl AsRef<[u8]>) -> Value {
     node.write(name, rows);
     let catalog = catalog(json!({ "file": { "path": node.path(name) } }));
@@ -33,7 +33,7 @@ fn preview(node: &Node) -> Value {
     preview["preview"].clone()
 }
 
-/// The id and the name of the first three flows.
+/// Previews a catalog with these rows, and returns the ID and the `name` label of its first three flows.
 fn flows_of(node: &Node, name: &str, rows: impl AsRef<[u8]>) -> Vec<String> {
     write_rows(node, name, rows);
     let preview = preview(node);
@@ -68,7 +68,10 @@ async fn a_flow_whose_row_release_0_2_0_misread_keeps_its_id_and_its_table() {
     node.until("the flows exist", async || node.api.flows().await.is_ok_and(|flows| flows.len() == 3)).await;
 
     node.restart_as(program()).await;
-    node.until("the catalog says so", async || node.cli("catalog show c").1.contains("c.7 and 2 more")).await;
+    node.until("`catalog show` lists the affected flows", async || {
+        node.cli("catalog show c").1.contains("c.7 and 2 more")
+    })
+    .await;
     assert_eq!(node.api.flows().await.unwrap().into_keys().collect::<Vec<_>>(), ["c.5", "c.6", "c.7"]);
     assert_eq!(node.api.flow("c.5").await.unwrap()["spec"]["sink"]["sqlite"]["table"], "t_1");
 }

@@ -1,4 +1,4 @@
-//! A flow that stores nothing useful says so, in the upstream's words.
+//! A flow that stores nothing useful reports the problem, and quotes what the upstream sent.
 
 use std::fs;
 
@@ -96,7 +96,7 @@ async fn a_finite_feed_with_a_record_that_no_receiver_got_is_not_complete() {
     let kept = fs::read_to_string(node.path("data/rejected/f.ndjson")).unwrap();
     assert_eq!(serde_json::from_str::<Value>(&kept).unwrap()["raw"], "not json");
 
-    // The sender of a body is told instead.
+    // With an `ingest` source, the bad record is reported to the sender in a 422 response instead.
     document["source"] = super::node::ingest();
     let node = Node::running(&document).await;
     assert_eq!(node.post_with(TOKEN, "{}\nnot json\n").await.0, 422);

@@ -1,4 +1,4 @@
-//! The handshake of WebSocket sources, their ends, and oversized messages.
+//! Tests of WebSocket sources: the handshake, closed connections, and oversized messages.
 
 use std::net::TcpStream;
 
