@@ -1,4 +1,4 @@
-//! The HTTP clients, with the proxy and the certificate authorities that the environment names.
+//! The HTTP clients for AWS, configured with the proxy and certificate authorities from the environment.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,13 +11,13 @@ use rustls::{
 
 use crate::environment::{Environment, Misconfigured};
 
-/// Neither client follows redirects, because requests carry credentials.
+/// The two HTTP clients. Neither follows redirects, because requests carry credentials.
 #[derive(Clone)]
 pub(crate) struct Clients {
-    /// For DynamoDB and STS. It uses the proxy for `https` URLs.
+    /// Client for DynamoDB and STS. Uses the proxy for `https` URLs.
     pub(crate) services: Client,
-    /// For container and instance metadata. It never uses a proxy, which would get its own host's credentials, or see
-    /// ours.
+    /// Client for the container and instance metadata services. Never uses a proxy, because a proxy would either fetch
+    /// the credentials of its own host or see ours.
     pub(crate) metadata: Client,
 }
 
@@ -37,13 +37,13 @@ impl Clients {
         Ok(Clients { services: build(proxy(environment)?)?, metadata: build(None)? })
     }
 
-    /// Uses one client for everything.
+    /// Uses the same client for both services and metadata.
     pub(crate) fn only(client: Client) -> Clients {
         Clients { services: client.clone(), metadata: client }
     }
 }
 
-/// As in AWS's own tools, `AWS_CA_BUNDLE` replaces the system's authorities.
+/// Loads the trusted certificate authorities. As in AWS's own tools, `AWS_CA_BUNDLE` replaces those of the system.
 fn authorities(environment: &Environment) -> Result<RootCertStore, Misconfigured> {
     let mut roots = RootCertStore::empty();
     let Some(path) = environment.get("AWS_CA_BUNDLE") else {
@@ -51,16 +51,17 @@ fn authorities(environment: &Environment) -> Result<RootCertStore, Misconfigured
         return Ok(roots);
     };
     let certificates = CertificateDer::pem_file_iter(&path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-    let certificates = certificates
-        .map_err(|error| Misconfigured(format!("cannot read {path}, which AWS_CA_BUNDLE names: {error}")))?;
+    let certificates =
+        certificates.map_err(|error| Misconfigured(format!("cannot read {path} (from AWS_CA_BUNDLE): {error}")))?;
     roots.add_parsable_certificates(certificates);
     if roots.is_empty() {
-        return Err(Misconfigured(format!("{path}, which AWS_CA_BUNDLE names, contains no certificate in PEM format")));
+        return Err(Misconfigured(format!("{path} (from AWS_CA_BUNDLE) contains no certificate in PEM format")));
     }
     Ok(roots)
 }
 
-/// As in curl and botocore, the lower-case variables take precedence.
+/// Reads the proxy from `HTTPS_PROXY` and `NO_PROXY`. As in curl and botocore, the lower-case variables take
+/// precedence.
 fn proxy(environment: &Environment) -> Result<Option<Proxy>, Misconfigured> {
     let get = |name: &str| environment.get(&name.to_ascii_lowercase()).or_else(|| environment.get(name));
     let Some(text) = get("HTTPS_PROXY") else { return Ok(None) };

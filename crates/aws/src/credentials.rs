@@ -1,8 +1,8 @@
-//! What a signature is made with.
+//! The AWS credentials used to sign requests.
 
 use std::fmt;
 
-/// A key, its secret, and for temporary ones the token that goes with them. Only the key's id is ever shown.
+/// An access key ID, its secret key and, for temporary credentials, a session token. Only the key ID is ever printed.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Credentials {
     pub(crate) id: String,
@@ -11,12 +11,13 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// From their parts.
+    /// Creates credentials from an access key ID, a secret key and an optional session token.
     pub fn new(id: impl Into<String>, secret: impl Into<String>, token: Option<String>) -> Credentials {
         Credentials { id: id.into(), secret: secret.into(), token }
     }
 
-    /// A text without them. AWS that refuses a signature repeats what should have been signed, with the token in it.
+    /// Returns `text` with the secret key and session token hidden. When AWS rejects a signature, its error message
+    /// quotes the canonical request, which includes the token.
     pub(crate) fn taken_out_of(&self, text: &str) -> String {
         let secrets = [Some(&self.secret), self.token.as_ref()].into_iter().flatten();
         secrets

@@ -1,4 +1,4 @@
-//! Calls of DynamoDB.
+//! A minimal DynamoDB client.
 
 use std::{fmt, time::Duration};
 
@@ -16,7 +16,7 @@ use crate::{
 
 const JSON: &str = "application/x-amz-json-1.0";
 
-/// DynamoDB in one region.
+/// A DynamoDB client for one region.
 #[derive(Clone, Debug)]
 pub struct DynamoDb {
     provider: Provider,
@@ -24,32 +24,32 @@ pub struct DynamoDb {
     http: Client,
 }
 
-/// Why a call has no result.
+/// The ways in which a DynamoDB request can fail.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Error {
-    /// It never left this machine.
+    /// The request was never sent.
     NotSent(String),
-    /// It may have happened, or may still happen.
+    /// The outcome is unknown: the request may have taken effect, or may still do so.
     NoAnswer(String),
-    /// It did not happen.
+    /// DynamoDB rejected the request, so it had no effect.
     Refused(AwsRefusal),
 }
 
 impl DynamoDb {
-    /// In that region, else in that of the environment; at that URL, else at AWS's own.
+    /// Creates a client. `region` defaults to the region in the environment, and `url` to the standard AWS endpoint.
     ///
     /// # Errors
-    /// No region is known, or a setting is none; which.
+    /// Fails if no region is configured or a setting is invalid.
     pub fn new(provider: Provider, region: Option<&str>, url: Option<&str>) -> Result<DynamoDb, Misconfigured> {
         let endpoint = Endpoint::new(&provider.environment, "dynamodb", region, url)?;
         let http = provider.clients.clone()?.services;
         Ok(DynamoDb { provider: provider.or_region(&endpoint.region), endpoint, http })
     }
 
-    /// The same, acting as the IAM role with that ARN, if one is given.
+    /// Makes the client assume the IAM role `role_arn`, if one is given.
     ///
     /// # Errors
-    /// It is not the ARN of a role.
+    /// Fails if `role_arn` is not the ARN of a role.
     pub fn with_role(mut self, role_arn: Option<&str>) -> Result<DynamoDb, Misconfigured> {
         if let Some(arn) = role_arn {
             self.provider = self.provider.assuming(arn)?;
@@ -57,26 +57,27 @@ impl DynamoDb {
         Ok(self)
     }
 
-    /// Its region.
+    /// Returns the region that requests are sent to.
     pub fn region(&self) -> &str {
         &self.endpoint.region
     }
 
-    /// Its host, with the port if it is an unusual one.
+    /// Returns the endpoint's host, including the port unless it is the default one.
     pub fn host(&self) -> &str {
         &self.endpoint.host
     }
 
-    /// One call, such as `Query`, with its parameters. It ends within that time and is never repeated.
+    /// Sends one request, such as `Query`. The request is never retried.
     ///
     /// # Errors
-    /// There is no result; what is known of it.
+    /// Fails if the request is rejected or does not complete within `timeout`. The error says whether it may have taken
+    /// effect.
     pub async fn call(&self, operation: &str, parameters: &Value, within: Duration) -> Result<Value, Error> {
         let end = Instant::now() + within;
         let credentials = match timeout_at(end, self.provider.credentials()).await {
             Ok(Ok(credentials)) => credentials,
             Ok(Err(why)) => return Err(Error::NotSent(why.to_string())),
-            Err(_) => return Err(Error::NotSent("credentials of AWS are still being looked for".to_owned())),
+            Err(_) => return Err(Error::NotSent("the search for AWS credentials has not finished yet".to_owned())),
         };
         let result = self.send(operation, parameters.to_string(), &credentials, end).await;
         if matches!(&result, Err(Error::Refused(AwsRefusal { why: RefusalKind::Credentials, .. }))) {
@@ -103,14 +104,16 @@ impl DynamoDb {
         })?;
         let status = answer.status();
         let bytes = answer.bytes().await.map_err(|error| Error::NoAnswer(silent(&error)))?;
-        let strange = || Error::NoAnswer(format!("{} answered {status}, and not as DynamoDB does", self.host()));
+        let strange = || {
+            Error::NoAnswer(format!("{} responded with {status}, but the body is not a DynamoDB response", self.host()))
+        };
         let value: Value = serde_json::from_slice(&bytes).map_err(|_| strange())?;
         if status.is_success() {
             return Ok(value);
         }
         let mut refusal = AwsRefusal::read(&value).ok_or_else(strange)?;
         refusal.message = credentials.taken_out_of(&refusal.message);
-        // What broke on their side may have broken after it was done.
+        // A server error (5xx) may have occurred after the request took effect, so only a 4xx is a definite rejection.
         let is_known = status.is_client_error();
         Err(if is_known { Error::Refused(refusal) } else { Error::NoAnswer(format!("{}: {refusal}", self.host())) })
     }
@@ -120,7 +123,7 @@ impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Error::NotSent(why) | Error::NoAnswer(why) => f.write_str(why),
-            Error::Refused(refusal) => write!(f, "DynamoDB refuses: {refusal}"),
+            Error::Refused(refusal) => write!(f, "DynamoDB rejected the request: {refusal}"),
         }
     }
 }

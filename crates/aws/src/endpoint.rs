@@ -1,4 +1,4 @@
-//! Where a service of AWS is, and how a signed request is sent there.
+//! Resolves the endpoint of an AWS service and builds signed requests for it.
 
 use std::time::SystemTime;
 
@@ -10,7 +10,8 @@ use crate::{
     signature::{Request, Scope, sign},
 };
 
-/// The prefix of a partition's regions, its domain, and its dual-stack domain. The last one covers all other regions.
+/// For each AWS partition: the prefix of its region names, its domain and its dual-stack domain. The last entry matches
+/// all other regions.
 const PARTITIONS: [(&str, &str, &str); 7] = [
     ("cn-", "amazonaws.com.cn", "api.amazonwebservices.com.cn"),
     ("eusc-", "amazonaws.eu", "api.amazonwebservices.eu"),
@@ -21,18 +22,19 @@ const PARTITIONS: [(&str, &str, &str); 7] = [
     ("", "amazonaws.com", "api.aws"),
 ];
 
-/// One service in one region.
+/// The endpoint of one AWS service in one region.
 #[derive(Clone, Debug)]
 pub(crate) struct Endpoint {
     service: &'static str,
     pub(crate) region: String,
     pub(crate) url: Url,
-    /// The `Host` header: it has a port only if that is not the scheme's default.
+    /// Value of the `Host` header. Includes the port only if it is not the scheme's default.
     pub(crate) host: String,
 }
 
 impl Endpoint {
-    /// The region is `region`, else the environment's. The URL is `url`, else the environment's, else AWS's own.
+    /// Resolves the endpoint. `region` and `url` take precedence over the environment. If no URL is configured, the
+    /// standard AWS endpoint is used.
     pub(crate) fn new(
         environment: &Environment,
         service: &'static str,
@@ -53,7 +55,7 @@ impl Endpoint {
         Ok(Endpoint { service, region, url, host })
     }
 
-    /// A signed POST request.
+    /// Builds a signed POST request.
     pub(crate) fn post(
         &self,
         http: &Client,
@@ -71,7 +73,7 @@ impl Endpoint {
     }
 }
 
-/// The domain of a region's services.
+/// Returns the DNS domain of the AWS services in `region`.
 pub(crate) fn domain(region: &str, is_dual_stack: bool) -> &'static str {
     let partition = PARTITIONS.into_iter().find(|(prefix, ..)| region.starts_with(prefix));
     let (_, domain, dual_stack) = partition.expect("every region starts with the empty prefix");

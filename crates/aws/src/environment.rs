@@ -1,4 +1,4 @@
-//! What a process is told of AWS: its variables, and the addresses that answer only on its own machine.
+//! The AWS settings of a process: its environment variables and the addresses of the local metadata services.
 
 use std::{fmt, sync::Arc};
 
@@ -6,62 +6,64 @@ use crate::profile::Profile;
 
 type Lookup = dyn Fn(&str) -> Option<String> + Send + Sync;
 
-/// Variables by their names, and the machine's own addresses.
+/// The source of all AWS settings: environment variables and the addresses of the metadata services.
 #[derive(Clone)]
 pub struct Environment {
     lookup: Arc<Lookup>,
     pub(crate) hosts: Hosts,
-    /// The region to use if neither the variables nor the profile name one: that of the table or database in use.
+    /// The region to use if neither the environment variables nor the profile set one. This is the region of the table
+    /// or database in use.
     pub(crate) fallback_region: Option<String>,
 }
 
-/// Where a machine of AWS answers the programs that run on it.
+/// Base URLs of the metadata services that supply credentials to programs running on AWS.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Hosts {
-    /// The host of `AWS_CONTAINER_CREDENTIALS_RELATIVE_URI`.
+    /// The base URL that `AWS_CONTAINER_CREDENTIALS_RELATIVE_URI` is relative to.
     pub container: String,
-    /// The instance's metadata, unless `AWS_EC2_METADATA_SERVICE_ENDPOINT` names another place.
+    /// Base URL of the instance metadata service, unless `AWS_EC2_METADATA_SERVICE_ENDPOINT` overrides it.
     pub instance: String,
 }
 
-/// A setting is missing or is none; which, and what to do.
+/// An AWS setting is missing or invalid. The message names the setting and says how to fix it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Misconfigured(pub(crate) String);
 
 impl Hosts {
-    /// Those of AWS.
+    /// Returns the standard link-local addresses that AWS uses.
     pub fn of_aws() -> Hosts {
         Hosts { container: "http://169.254.170.2".to_owned(), instance: "http://169.254.169.254".to_owned() }
     }
 }
 
 impl Environment {
-    /// With such variables and hosts.
+    /// Creates an environment that reads variables with `lookup` and uses the given metadata hosts.
     pub fn new(lookup: impl Fn(&str) -> Option<String> + Send + Sync + 'static, hosts: Hosts) -> Environment {
         Environment { lookup: Arc::new(lookup), hosts, fallback_region: None }
     }
 
-    /// This process's own.
+    /// Returns the environment of the current process.
     pub fn of_this_process() -> Environment {
         Environment::new(|name| std::env::var(name).ok(), Hosts::of_aws())
     }
 
-    /// A variable's value; an empty one counts as not set.
+    /// Returns the value of a variable. An empty value counts as unset.
     pub(crate) fn get(&self, name: &str) -> Option<String> {
         (self.lookup)(name).map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
     }
 
-    /// A variable that is `true` or `false`. It is false if it is not set.
+    /// Parses a variable that must be `true` or `false`. An unset variable is false.
     pub(crate) fn flag(&self, name: &str) -> Result<bool, Misconfigured> {
         let Some(value) = self.get(name) else { return Ok(false) };
         let flag = value.to_ascii_lowercase().parse();
         flag.map_err(|_| Misconfigured(format!("{name} is {value:?}; set it to true or false")))
     }
 
-    /// The region: the one that is asked for, else that of the variables, else that of the profile.
+    /// Returns the region: `requested` if given, otherwise the one in the environment variables, otherwise the one in
+    /// the profile.
     ///
     /// # Errors
-    /// There is none, or it has not the form of one.
+    /// Fails if no region is configured or its name is malformed.
     pub fn region(&self, asked: Option<&str>) -> Result<String, Misconfigured> {
         let told = || self.get("AWS_REGION").or_else(|| self.get("AWS_DEFAULT_REGION"));
         let region = match asked.map(str::to_owned).or_else(told) {
@@ -70,15 +72,17 @@ impl Environment {
                 .and_then(|profile| profile.get("region"))
                 .or_else(|| self.fallback_region.clone())
                 .ok_or_else(|| {
-                    Misconfigured("which region of AWS? Set AWS_REGION, such as AWS_REGION=eu-west-1".to_owned())
+                    Misconfigured(
+                        "no AWS region is configured. Set AWS_REGION, for example AWS_REGION=eu-west-1".to_owned(),
+                    )
                 })?,
         };
-        // It becomes a part of a host's name.
+        // The region becomes part of a host name, so restrict its characters.
         let is_one = region.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-');
         if is_one && !region.is_empty() {
             Ok(region)
         } else {
-            Err(Misconfigured(format!("{region:?} is no region of AWS; one is called eu-west-1, for example")))
+            Err(Misconfigured(format!("{region:?} is not a valid AWS region; expected a name such as eu-west-1")))
         }
     }
 }
@@ -115,6 +119,6 @@ mod tests {
         let none = environment("", &[]).region(None).unwrap_err();
         assert!(none.to_string().contains("Set AWS_REGION"), "{none}");
         let wrong = environment("", &[]).region(Some("a.example/")).unwrap_err();
-        assert!(wrong.to_string().contains("\"a.example/\" is no region"), "{wrong}");
+        assert!(wrong.to_string().contains("\"a.example/\" is not a valid AWS region"), "{wrong}");
     }
 }

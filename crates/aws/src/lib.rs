@@ -1,5 +1,5 @@
-//! Signed requests to AWS, without its SDK: credentials as AWS's own tools find them, signatures, DynamoDB, STS, and
-//! login tokens for RDS.
+//! Signed requests to AWS without the AWS SDK: the standard credential chain, request signing, DynamoDB, STS, and login
+//! tokens for RDS.
 //!
 //! All settings come from an [`Environment`]. A [`Provider`] holds the credentials and the HTTP clients.
 

@@ -1,4 +1,4 @@
-//! Something on loopback that answers as AWS does, and environments in which there is nothing else.
+//! A mock AWS server on loopback, and test environments that can reach nothing else.
 
 use std::sync::{Arc, Mutex};
 
@@ -13,7 +13,7 @@ use rustls::{ClientConfig, RootCertStore, crypto::ring};
 
 use crate::environment::{Environment, Hosts};
 
-/// One call, as the mock has seen it.
+/// A request that the mock received.
 #[derive(Clone, Debug)]
 pub(crate) struct Call {
     /// Method and path.
@@ -28,7 +28,7 @@ impl Call {
     }
 }
 
-/// A server of HTTP that ends with the test's runtime.
+/// A mock HTTP server. It stops when the test's runtime shuts down.
 pub(crate) struct Mock {
     pub(crate) url: String,
     calls: Arc<Mutex<Vec<Call>>>,
@@ -57,7 +57,8 @@ impl Mock {
     }
 }
 
-/// Those variables and nothing of this process; every address of AWS is the mock's. Without a mock, none can be called.
+/// Returns an environment that has only `variables` and inherits nothing from this process. Every AWS address points to
+/// the mock. If `mock` is empty, no address is reachable.
 pub(crate) fn environment(mock: &str, variables: &[(&str, &str)]) -> Environment {
     let mock = if mock.is_empty() { "nowhere://" } else { mock };
     let mut all = vec![("AWS_ENDPOINT_URL".to_owned(), mock.to_owned())];
@@ -66,7 +67,7 @@ pub(crate) fn environment(mock: &str, variables: &[(&str, &str)]) -> Environment
     Environment::new(lookup, Hosts { container: mock.to_owned(), instance: mock.to_owned() })
 }
 
-/// A client that trusts nobody: it can speak to mocks only.
+/// Returns a client with no trusted certificate authorities, so it can only connect to plain-HTTP mocks.
 pub(crate) fn client() -> Client {
     let tls = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
     let tls = tls.with_safe_default_protocol_versions().unwrap();

@@ -1,4 +1,4 @@
-//! The files that AWS's command line writes: `~/.aws/credentials` and `~/.aws/config`.
+//! Reads profiles from the AWS CLI's files, `~/.aws/credentials` and `~/.aws/config`.
 
 use std::{collections::BTreeMap, fs, io, path::PathBuf};
 
@@ -7,24 +7,26 @@ use crate::{
     environment::{Environment, Misconfigured},
 };
 
-/// What both files say of one profile; the first one goes before the second.
+/// The settings of one profile, merged from both files. The credentials file takes precedence over the config file.
 #[derive(Clone)]
 pub(crate) struct Profile {
     name: String,
     settings: BTreeMap<String, String>,
 }
 
-/// What profiles of other kinds have, and what their kind is called. They want a browser, a program or a second call.
+/// Settings that mark an unsupported kind of profile, each with a description for the error message. These profiles
+/// need a browser, an external program or a second request.
 const OTHER_KINDS: &[(&str, &str)] = &[
     ("role_arn", "assumes a role"),
     ("sso_session", "signs in with SSO"),
     ("sso_start_url", "signs in with SSO"),
     ("login_session", "signs in with a browser"),
-    ("credential_process", "asks a program"),
+    ("credential_process", "runs an external program"),
 ];
 
 impl Profile {
-    /// The one that `AWS_PROFILE` names, else `default`; nothing if that one is not there.
+    /// Reads the profile named by `AWS_PROFILE`, or else `default`. Returns `None` if the default profile does not
+    /// exist.
     pub(crate) fn read(environment: &Environment) -> Result<Option<Profile>, Misconfigured> {
         let named = environment.get("AWS_PROFILE");
         let name = named.as_deref().unwrap_or("default");
@@ -41,7 +43,7 @@ impl Profile {
             let text = match fs::read_to_string(&path) {
                 Ok(text) => text,
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                Err(error) => return Err(Misconfigured(format!("{} cannot be read: {error}", path.display()))),
+                Err(error) => return Err(Misconfigured(format!("cannot read {}: {error}", path.display()))),
             };
             if let Some(found) = of_section(&text, &section) {
                 settings.get_or_insert_with(BTreeMap::new).extend(found);
@@ -51,7 +53,7 @@ impl Profile {
             Some(settings) => Ok(Some(Profile { name: name.to_owned(), settings })),
             None if named.is_none() => Ok(None),
             None => Err(Misconfigured(format!(
-                "AWS_PROFILE names the profile {name}, and neither ~/.aws/credentials nor ~/.aws/config has it"
+                "AWS_PROFILE names the profile {name}, which is in neither ~/.aws/credentials nor ~/.aws/config"
             ))),
         }
     }
@@ -60,13 +62,13 @@ impl Profile {
         self.settings.get(setting).filter(|value| !value.is_empty()).cloned()
     }
 
-    /// Its keys, if it has any.
+    /// Returns the profile's access keys, if it has any.
     pub(crate) fn credentials(&self) -> Result<Option<Credentials>, Misconfigured> {
         let other = OTHER_KINDS.iter().find(|(setting, _)| self.get(setting).is_some());
         if let Some((setting, kind)) = other {
             return Err(Misconfigured(format!(
-                "the AWS profile {} {kind} ({setting}), which works with AWS's own tools only; name one with an \
-                 aws_access_key_id in AWS_PROFILE, or give this process a role",
+                "the AWS profile {} {kind} ({setting}), which Tenure does not support; set AWS_PROFILE to a \
+                 profile that has an aws_access_key_id, or give this process an IAM role",
                 self.name
             )));
         }
@@ -81,7 +83,8 @@ impl Profile {
     }
 }
 
-/// Where one of the files is; nowhere, if there is no home.
+/// Returns the path in `variable`, or else `default_path` under the home directory. Returns `None` if neither
+/// `variable` nor `HOME` is set.
 fn place(environment: &Environment, variable: &str, usual: &str) -> Option<PathBuf> {
     let home = environment.get("HOME").map(PathBuf::from);
     match environment.get(variable) {
@@ -93,12 +96,13 @@ fn place(environment: &Environment, variable: &str, usual: &str) -> Option<PathB
     }
 }
 
-/// The settings under `[section]`, if there is one.
+/// Returns the settings under `[section]`, if that section exists.
 fn of_section(text: &str, section: &str) -> Option<BTreeMap<String, String>> {
     let mut found = None;
     let mut is_ours = false;
     for line in text.lines() {
-        // Indented lines belong to the setting before them (`s3 =`), and none of these is ours.
+        // Skip comments and indented lines. Indented lines are nested under the preceding setting (such as `s3 =`), and
+        // we use none of those.
         if line.starts_with([' ', '\t', '#', ';']) {
             continue;
         }

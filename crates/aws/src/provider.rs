@@ -1,4 +1,4 @@
-//! Credentials that are there when they are needed: temporary ones are replaced before they end.
+//! Caches AWS credentials and refreshes temporary ones before they expire.
 
 use std::{
     collections::BTreeMap,
@@ -21,9 +21,10 @@ use crate::{
     search::{Found, NoCredentials, role, search},
 };
 
-/// So long before they end, others are fetched. AWS gives new ones out earlier than that.
+/// How long before their expiry credentials are refreshed. AWS makes new ones available earlier than this.
 const AHEAD: Duration = Duration::from_secs(5 * 60);
-/// A search that has ended is not repeated sooner, whatever came of it: those who are asked count the questions.
+/// Minimum time between two searches for credentials, whether or not the first succeeded. The credential services limit
+/// the request rate.
 const PAUSE: Duration = Duration::from_secs(2);
 /// The connect timeout of [`Provider::shared`].
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -31,47 +32,48 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 type KnownByArn = BTreeMap<String, Arc<Mutex<Known>>>;
 type Search = Shared<BoxFuture<'static, Result<Credentials, NoCredentials>>>;
 
-/// Knows the credentials of this process. Clones share them.
+/// Supplies the AWS credentials of this process. Clones share one cache.
 #[derive(Clone)]
 pub struct Provider {
     pub(crate) environment: Environment,
-    /// An invalid setting is reported at the first use, so that it does not stop a process that never uses AWS.
+    /// The HTTP clients, or the error from configuring them. The error is reported on first use, so that an invalid
+    /// setting does not stop a process that never uses AWS.
     pub(crate) clients: Result<Clients, Misconfigured>,
     known: Arc<Mutex<Known>>,
     /// The role that this provider assumes, if it does not use the process's own credentials.
     role: Option<Arc<AssumedRole>>,
-    /// The credentials of the roles that were assumed through this provider.
+    /// Cached credentials of the roles assumed through this provider, by ARN.
     assumed: Arc<Mutex<KnownByArn>>,
 }
 
 struct AssumedRole {
     arn: String,
-    /// Signs the request to STS.
+    /// The provider whose credentials sign the request to STS.
     source: Provider,
 }
 
 #[derive(Default)]
 struct Known {
     found: Option<Found>,
-    /// AWS has refused them, whatever their date says.
+    /// Whether AWS has rejected the cached credentials, regardless of their expiry time.
     is_refused: bool,
-    /// The last search, and when it began.
+    /// The most recent search for credentials, and its start time.
     search: Option<(SystemTime, Search)>,
 }
 
 impl Provider {
-    /// A provider for that environment, with its proxy and certificate authorities. It reads certificate files, but
-    /// does not look for credentials until they are needed.
+    /// Creates a provider that uses the proxy and certificate authorities of `environment`. This reads certificate
+    /// files, but does not look for credentials until they are needed.
     pub fn configured(environment: Environment, connect_timeout: Duration) -> Provider {
         Provider::with_clients(Clients::new(&environment, connect_timeout), environment)
     }
 
-    /// A provider that sends all requests through `http`, which should use no proxy and follow no redirects.
+    /// Creates a provider that sends all requests through `http`, which should use no proxy and follow no redirects.
     pub fn new(environment: Environment, http: Client) -> Provider {
         Provider::with_clients(Ok(Clients::only(http)), environment)
     }
 
-    /// The provider that all sinks and catalogs of this process share. The first call reads certificate files.
+    /// Returns the provider that all sinks and catalogs of this process share. The first call reads certificate files.
     pub fn shared() -> Provider {
         static SHARED: LazyLock<Provider> =
             LazyLock::new(|| Provider::configured(Environment::of_this_process(), CONNECT_TIMEOUT));
@@ -82,13 +84,14 @@ impl Provider {
         Provider { environment, clients, known: Arc::default(), role: None, assumed: Arc::default() }
     }
 
-    /// The same credentials. If the environment names no region, requests to STS go to this one.
+    /// Sets the region that STS requests go to if the environment does not configure one.
     pub fn or_region(mut self, region: &str) -> Provider {
         self.environment.fallback_region = Some(region.to_owned());
         self
     }
 
-    /// The credentials of a role that this provider may assume. All calls with the same ARN share them.
+    /// Returns a provider that assumes the role `arn` using this provider's credentials. All providers for the same ARN
+    /// share one cache.
     pub(crate) fn assuming(self, arn: &str) -> Result<Provider, Misconfigured> {
         role::check_arn(arn)?;
         let known = {
@@ -99,12 +102,12 @@ impl Provider {
         Ok(Provider { known, role: Some(Arc::new(AssumedRole { arn: arn.to_owned(), source: self })), ..fresh })
     }
 
-    /// The credentials. Waits only if there are none that still count.
+    /// Returns the credentials. Waits only if no unexpired credentials are cached.
     ///
     /// # Errors
-    /// None were found; where they were looked for.
+    /// Fails if no credentials are found. The error lists the sources that were checked.
     pub async fn credentials(&self) -> Result<Credentials, NoCredentials> {
-        // Only a calendar can tell: AWS gives a date.
+        // AWS gives the expiry as a date, so it has to be compared with the wall clock.
         self.at(SystemTime::now()).await
     }
 
@@ -126,16 +129,16 @@ impl Provider {
         search.await
     }
 
-    /// AWS says that these are over, or unknown: they are looked for anew.
+    /// Records that AWS rejected `credentials` as expired or unknown, so that their next use triggers a refresh.
     pub fn refused(&self, credentials: &Credentials) {
         let mut known = self.lock();
         known.is_refused |= known.found.as_ref().is_some_and(|found| found.credentials == *credentials);
     }
 
-    /// The search that runs or has just ended, else one that begins.
+    /// Returns the search for credentials that is in progress or has just finished, or else starts a new one.
     fn search(&self, known: &mut Known, now: SystemTime) -> Search {
         if let Some((began, search)) = &known.search {
-            // A clock that was set back must not stop the searches.
+            // If the clock was set back, `duration_since` fails and a new search starts, so searches are not blocked.
             if search.peek().is_none() || now.duration_since(*began).is_ok_and(|since| since < PAUSE) {
                 return search.clone();
             }
@@ -144,7 +147,7 @@ impl Provider {
         let search = async move {
             let found = provider.fetch().await;
             if let (Err(why), true) = (&found, is_renewal) {
-                warn!(%why, "credentials of AWS were not renewed; the old ones serve until they end");
+                warn!(%why, "cannot refresh the AWS credentials; using the current ones until they expire");
             }
             let found = found?;
             let credentials = found.credentials.clone();
@@ -153,7 +156,8 @@ impl Provider {
             Ok(credentials)
         };
         let search = search.boxed().shared();
-        // It goes on when its caller gives up, else short waits would never find anything.
+        // Spawn the search so that it continues if the caller times out. Otherwise callers with short timeouts would
+        // never get credentials.
         tokio::spawn(search.clone());
         known.search = Some((now, search.clone()));
         search
@@ -173,7 +177,7 @@ impl Provider {
 }
 
 impl Known {
-    /// Whether others should be looked for.
+    /// Whether the credentials are missing, rejected or about to expire.
     fn are_due(&self, now: SystemTime) -> bool {
         let ends_soon = |found: &Found| found.until.is_some_and(|until| now + AHEAD >= until);
         self.is_refused || self.found.as_ref().is_none_or(ends_soon)

@@ -11,7 +11,7 @@ use crate::{
 /// How long a token can be used to log in. Open connections outlive it.
 const TOKEN_LIFETIME: Duration = Duration::from_secs(15 * 60);
 
-/// A token for one user on one server. No request is sent.
+/// Creates a login token for one user on one server. The token is signed locally; no request is sent.
 pub fn token(host: &str, port: u16, user: &str, region: &str, credentials: &Credentials) -> String {
     token_in(&Scope { time: SystemTime::now(), region, service: "rds-db" }, host, port, user, credentials)
 }
@@ -22,7 +22,8 @@ fn token_in(scope: &Scope<'_>, host: &str, port: u16, user: &str, credentials: &
     format!("{host}/?{query}")
 }
 
-/// The region in the host name of an RDS instance, cluster or proxy, such as `db.abc.eu-west-1.rds.amazonaws.com`.
+/// Extracts the region from the host name of an RDS instance, cluster or proxy, such as
+/// `db.abc.eu-west-1.rds.amazonaws.com`.
 pub fn region_of_host(host: &str) -> Option<String> {
     let host = host.trim_end_matches('.').to_ascii_lowercase();
     let is_region = |label: &&str| {
@@ -47,8 +48,8 @@ mod tests {
         let scope =
             Scope { time: UNIX_EPOCH + Duration::from_secs(1_772_366_400), region: "eu-west-1", service: "rds-db" };
         let common = "X-Amz-Algorithm=AWS4-HMAC-SHA256\
-                      &X-Amz-Credential=AKIDEXAMPLE%2F20260301%2Feu-west-1%2Frds-db%2Faws4_request\
-                      &X-Amz-Date=20260301T120000Z&X-Amz-Expires=900&X-Amz-SignedHeaders=host";
+            &X-Amz-Credential=AKIDEXAMPLE%2F20260301%2Feu-west-1%2Frds-db%2Faws4_request\
+            &X-Amz-Date=20260301T120000Z&X-Amz-Expires=900&X-Amz-SignedHeaders=host";
         let token = |user, session: Option<&str>| {
             let credentials = Credentials::new("AKIDEXAMPLE", "made-up-secret", session.map(str::to_owned));
             token_in(&scope, host, 5432, user, &credentials)

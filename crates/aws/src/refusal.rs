@@ -1,43 +1,43 @@
-//! What AWS says when it does not do what it was asked.
+//! Error responses from AWS.
 
 use std::{error::Error, fmt};
 
 use serde_json::Value;
 
-/// AWS has read the call and did nothing.
+/// An error response from AWS: the request was received and had no effect.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AwsRefusal {
-    /// As far as a program acts on it.
+    /// The category of the error, for callers to match on.
     pub why: RefusalKind,
-    /// AWS's name for it, such as `AccessDeniedException`.
+    /// The AWS error code, such as `AccessDeniedException`.
     pub code: String,
-    /// AWS's own words, whole.
+    /// The complete error message from AWS.
     pub message: String,
 }
 
-/// The reasons that programs tell apart.
+/// The categories of AWS errors that callers handle differently.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum RefusalKind {
-    /// The condition of the write does not hold.
+    /// The write's condition expression was false.
     Condition,
-    /// A transaction has the item in hand. The same call may succeed at once.
+    /// Another transaction is using the item. An immediate retry may succeed.
     Conflict,
-    /// Too many calls for the table, or for the account. The same call may succeed later.
+    /// The request rate of the table or the account was exceeded. A later retry may succeed.
     Throttled,
-    /// A transaction did nothing. For each of its actions in their order: what stood against it, if anything did.
+    /// A transaction was cancelled. Holds one element per action, in order: the error of that action, if it had one.
     Cancelled(Vec<Option<RefusalKind>>),
-    /// There is no such table.
+    /// The table does not exist.
     NotFound,
-    /// The table is being made or removed, or is there already.
+    /// The table already exists, or is being created or deleted.
     InUse,
-    /// The credentials are over or unknown.
+    /// The credentials are expired or unknown.
     Credentials,
-    /// Something else: see the code.
+    /// Any other error. See the error code for details.
     Other,
 }
 
 impl AwsRefusal {
-    /// Reads the body of an answer that is no success.
+    /// Parses the body of an error response.
     pub(crate) fn read(body: &Value) -> Option<AwsRefusal> {
         let kind = body["__type"].as_str()?;
         let code = kind.rsplit('#').next().unwrap_or(kind).to_owned();
@@ -52,7 +52,8 @@ impl AwsRefusal {
     }
 }
 
-/// Within a cancelled transaction the same reasons have shorter names.
+/// Classifies an AWS error code. The cancellation reasons of a transaction use the same codes without the `Exception`
+/// suffix.
 fn of(code: &str) -> Option<RefusalKind> {
     Some(match code.trim_end_matches("Exception") {
         "None" => return None,
@@ -68,13 +69,13 @@ fn of(code: &str) -> Option<RefusalKind> {
     })
 }
 
-/// Why a call failed, without the layers through which the error came, and without its URL.
+/// Returns the root cause of a failed request, without the wrapping errors and without the URL.
 pub(crate) fn innermost(error: &reqwest::Error) -> String {
     let mut why: &dyn Error = error;
     while let Some(deeper) = why.source() {
         why = deeper;
     }
-    if error.is_timeout() { "there was no answer in time".to_owned() } else { why.to_string() }
+    if error.is_timeout() { "request timed out".to_owned() } else { why.to_string() }
 }
 
 impl fmt::Display for AwsRefusal {

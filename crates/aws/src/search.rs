@@ -1,4 +1,4 @@
-//! Where credentials are looked for: the places of AWS's own tools, in their order.
+//! The credential chain: checks the same sources as AWS's own tools, in the same order.
 
 mod container;
 mod instance;
@@ -20,26 +20,26 @@ use crate::{
     clients::Clients, credentials::Credentials, environment::Environment, profile::Profile, refusal::innermost,
 };
 
-/// Credentials, and when they end; those that people write down do not.
+/// Credentials and their expiry time. Static keys from variables or files do not expire.
 #[derive(Clone)]
 pub(crate) struct Found {
     pub(crate) credentials: Credentials,
     pub(crate) until: Option<SystemTime>,
 }
 
-/// Why a place has no credentials.
+/// The reason why a credential source returned no credentials.
 enum Missing {
-    /// Nobody has set it up: the next place may have some.
+    /// The source is not configured, so the search continues with the next one.
     Unset(String),
-    /// It is set up, and does not work. To go on would be to act as somebody else.
+    /// The source is configured but failed. The search stops, because the next source could yield a different identity.
     Broken(String),
 }
 
-/// There are no credentials of AWS; where they were looked for, and what was there.
+/// No AWS credentials were found. The message lists the sources that were checked and the result of each.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NoCredentials(pub(crate) String);
 
-/// The first that there are.
+/// Returns the credentials from the first source that has any.
 pub(crate) async fn search(environment: &Environment, clients: &Clients) -> Result<Found, NoCredentials> {
     let places: [BoxFuture<'_, Result<Found, Missing>>; 5] = [
         Box::pin(async { variables(environment) }),
@@ -53,10 +53,10 @@ pub(crate) async fn search(environment: &Environment, clients: &Clients) -> Resu
         match place.await {
             Ok(found) => return Ok(found),
             Err(Missing::Unset(why)) => tried.push(why),
-            Err(Missing::Broken(why)) => return Err(NoCredentials(format!("no credentials of AWS: {why}"))),
+            Err(Missing::Broken(why)) => return Err(NoCredentials(format!("no AWS credentials: {why}"))),
         }
     }
-    Err(NoCredentials(format!("no credentials of AWS: {}", tried.join("; "))))
+    Err(NoCredentials(format!("no AWS credentials: {}", tried.join("; "))))
 }
 
 fn variables(environment: &Environment) -> Result<Found, Missing> {
@@ -68,8 +68,8 @@ fn variables(environment: &Environment) -> Result<Found, Missing> {
             Ok(Found { credentials, until: None })
         }
         (None, None) => Err(Missing::Unset(format!("{} is not set", names[0]))),
-        (Some(_), None) => Err(Missing::Broken(format!("{} is set, and {} is not", names[0], names[1]))),
-        (None, Some(_)) => Err(Missing::Broken(format!("{} is set, and {} is not", names[1], names[0]))),
+        (Some(_), None) => Err(Missing::Broken(format!("{} is set, but {} is not", names[0], names[1]))),
+        (None, Some(_)) => Err(Missing::Broken(format!("{} is set, but {} is not", names[1], names[0]))),
     }
 }
 
@@ -77,11 +77,11 @@ fn profile(environment: &Environment) -> Result<Found, Missing> {
     let broken = |error: crate::Misconfigured| Missing::Broken(error.to_string());
     let profile = Profile::read(environment).map_err(broken)?;
     let credentials = profile.map(|profile| profile.credentials()).transpose().map_err(broken)?.flatten();
-    let none = || Missing::Unset("the files ~/.aws/credentials and ~/.aws/config have no keys".to_owned());
+    let none = || Missing::Unset("~/.aws/credentials and ~/.aws/config contain no access keys".to_owned());
     credentials.map(|credentials| Found { credentials, until: None }).ok_or_else(none)
 }
 
-/// What containers and instances are told.
+/// The credentials document that the container and instance metadata services return.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Issued {
@@ -92,22 +92,24 @@ struct Issued {
 }
 
 impl Issued {
-    /// A reader of the error must not read the keys in it, as the parser's own words might have it.
+    /// Parses a credentials document. The JSON parser's error is discarded, because it could quote the keys.
     fn read(text: &str) -> Result<Found, String> {
-        let issued: Issued = serde_json::from_str(text).map_err(|_| "its answer has no credentials in it")?;
+        let issued: Issued = serde_json::from_str(text).map_err(|_| "the response contains no credentials")?;
         let until = date(&issued.expiration)?;
         let credentials = Credentials::new(issued.access_key_id, issued.secret_access_key, issued.token);
         Ok(Found { credentials, until: Some(until) })
     }
 }
 
-/// `2026-12-18T21:00:00Z`, with or without parts of seconds.
+/// Parses an expiry time such as `2026-12-18T21:00:00Z`, with or without fractional seconds.
 fn date(text: &str) -> Result<SystemTime, String> {
     let date = OffsetDateTime::parse(text, &Rfc3339);
-    date.map(SystemTime::from).map_err(|_| format!("its credentials end at {text:?}, which is no date"))
+    date.map(SystemTime::from)
+        .map_err(|_| format!("the credentials have the expiry time {text:?}, which is not a valid date"))
 }
 
-/// A question to an address that gives credentials out. No error has its path: a process that knows a container's has its role.
+/// Sends a request to a credentials endpoint. Errors never include the URL path, because any process that knows a
+/// container's path can obtain its role.
 async fn ask(request: RequestBuilder, patience: Duration) -> Result<(StatusCode, String), String> {
     let answer = request.timeout(patience).send().await.map_err(|error| innermost(&error))?;
     let status = answer.status();

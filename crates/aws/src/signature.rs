@@ -1,4 +1,4 @@
-//! AWS's signature, version 4.
+//! AWS Signature Version 4 (`SigV4`) request signing.
 
 use std::{
     collections::BTreeMap,
@@ -15,36 +15,36 @@ use time::UtcDateTime;
 use crate::credentials::Credentials;
 
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
-/// Everything but the unreserved characters of RFC 3986.
+/// The characters to percent-encode: everything except the unreserved characters of RFC 3986.
 const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
-/// A request as it goes over the wire.
+/// The parts of an HTTP request that are signed, exactly as they are sent.
 #[derive(Clone, Copy, Debug)]
 pub struct Request<'a> {
-    /// `GET`, `POST` ..
+    /// The HTTP method, such as `GET` or `POST`.
     pub method: &'a str,
-    /// Its encoded path; at least `/`.
+    /// The percent-encoded path. At least `/`.
     pub path: &'a str,
-    /// Its encoded query, without the question mark.
+    /// The percent-encoded query string, without the question mark.
     pub query: &'a str,
-    /// The headers that are signed. `host` must be among them.
+    /// The headers to sign. Must include `host`.
     pub headers: &'a [(&'a str, &'a str)],
-    /// What is sent.
+    /// The request body.
     pub body: &'a [u8],
 }
 
-/// For what a signature counts: a few minutes, one region, one service.
+/// The scope of a signature. A signature is valid for a few minutes, in one region and for one service.
 #[derive(Clone, Copy, Debug)]
 pub struct Scope<'a> {
-    /// When the request is made.
+    /// The time of the request.
     pub time: SystemTime,
-    /// Such as `eu-west-1`.
+    /// The AWS region, such as `eu-west-1`.
     pub region: &'a str,
-    /// Such as `dynamodb`.
+    /// The AWS service, such as `dynamodb`.
     pub service: &'a str,
 }
 
-/// The headers that a request must have besides its own, so that AWS believes it.
+/// Signs a request and returns the authentication headers to add to it.
 pub fn sign(request: &Request<'_>, scope: &Scope<'_>, credentials: &Credentials) -> Vec<(&'static str, String)> {
     let mut added = vec![("x-amz-date", timestamp(scope.time))];
     added.extend(credentials.token.iter().map(|token| ("x-amz-security-token", token.clone())));
@@ -59,7 +59,7 @@ pub fn sign(request: &Request<'_>, scope: &Scope<'_>, credentials: &Credentials)
     added
 }
 
-/// The query of a presigned `GET /` request to `host`: `parameters`, followed by the signature.
+/// Returns the query string of a presigned `GET /` request to `host`: `parameters`, followed by the signature.
 pub(crate) fn presign(
     host: &str,
     parameters: &[(&str, &str)],
@@ -83,13 +83,13 @@ pub(crate) fn presign(
     format!("{query}&X-Amz-Signature={}", signature(&request, scope, credentials).1)
 }
 
-/// `name=value&name=value`, with the values encoded as signatures require.
+/// Builds a query string (`name=value&name=value`), with the values encoded as signing requires.
 pub(crate) fn query(parameters: &[(&str, &str)]) -> String {
     let pairs = parameters.iter().map(|(name, value)| format!("{name}={}", utf8_percent_encode(value, ENCODED)));
     pairs.collect::<Vec<_>>().join("&")
 }
 
-/// The names of the signed headers, and the signature.
+/// Returns the names of the signed headers and the signature.
 fn signature(request: &Request<'_>, scope: &Scope<'_>, credentials: &Credentials) -> (String, String) {
     let mut headers: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (name, value) in request.headers {
@@ -111,13 +111,13 @@ fn signature(request: &Request<'_>, scope: &Scope<'_>, credentials: &Credentials
 }
 
 impl Scope<'_> {
-    /// The parts of the credential scope, from which the signing key is derived.
+    /// Returns the parts of the credential scope, from which the signing key is derived.
     fn parts(&self) -> [String; 4] {
         [&timestamp(self.time)[..8], self.region, self.service, "aws4_request"].map(str::to_owned)
     }
 }
 
-/// Such as `20150830T123600Z`.
+/// Formats a time as AWS expects it, such as `20150830T123600Z`.
 fn timestamp(time: SystemTime) -> String {
     let time = UtcDateTime::from(time);
     let ((year, month, day), (hour, minute, second)) = (time.to_calendar_date(), time.as_hms());
@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     const SECRET: &str = "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY";
-    /// 2015-08-30 12:36:00, as in all of AWS's examples.
+    /// 2015-08-30 12:36:00, the time used in all of AWS's examples.
     const TIME: Duration = Duration::from_secs(1_440_938_160);
     const HOST: (&str, &str) = ("Host", "example.amazonaws.com");
     const FORM: &str = "application/x-www-form-urlencoded";
@@ -152,7 +152,7 @@ mod tests {
         headers.last().unwrap().1.clone()
     }
 
-    /// The names are those of AWS's own collection of examples.
+    /// The case names are those of AWS's published signature test suite.
     #[test]
     fn the_examples_that_aws_publishes_have_the_signatures_that_it_publishes() {
         let request = |method, query, headers, body| Request { method, path: "/", query, headers, body };

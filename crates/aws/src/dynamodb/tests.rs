@@ -34,7 +34,7 @@ async fn a_call_is_signed_as_it_goes_over_the_wire() {
     assert_eq!((call.line.as_str(), &call.body[..]), ("POST /", &br#"{"TableName":"t"}"#[..]));
     assert_eq!(call.header("x-amz-target"), "DynamoDB_20120810.Query");
     assert_eq!(call.header("x-amz-security-token"), "TOKEN");
-    // The checker makes the signature anew from what arrived.
+    // Recompute the signature from the request that the mock received.
     let names = ["content-type", "host", "x-amz-target"];
     let headers = names.map(|name| (name, call.header(name)));
     let request = Request { method: "POST", path: "/", query: "", headers: &headers, body: &call.body };
@@ -66,7 +66,7 @@ async fn what_programs_act_on_is_known_by_its_type() {
     let reasons = ["None", "ConditionalCheckFailed", "TransactionConflict"].map(|code| json!({ "Code": code }));
     let mut cancelled = named("TransactionCanceledException");
     cancelled["CancellationReasons"] = json!(reasons);
-    let Error::Refused(refusal) = refused(400, cancelled).await else { panic!("it was refused") };
+    let Error::Refused(refusal) = refused(400, cancelled).await else { panic!("expected a rejection") };
     assert_eq!(
         refusal.why,
         RefusalKind::Cancelled(vec![None, Some(RefusalKind::Condition), Some(RefusalKind::Conflict)])
@@ -78,7 +78,7 @@ async fn a_complaint_about_the_clock_is_shown_whole_and_one_about_the_signature_
     let clock = "Signature expired: 20300101T000000Z is now earlier than 20300101T001000Z (20300101T001500Z - 5 min.)";
     let kind = "com.amazon.coral.service#InvalidSignatureException";
     let error = refused(400, json!({ "__type": kind, "message": clock })).await.to_string();
-    assert_eq!(error, format!("DynamoDB refuses: InvalidSignatureException: {clock}"));
+    assert_eq!(error, format!("DynamoDB rejected the request: InvalidSignatureException: {clock}"));
     let canonical = "The Canonical String should have been 'x-amz-security-token:TOKEN'";
     let error = refused(400, json!({ "__type": kind, "message": canonical })).await.to_string();
     assert!(error.ends_with("'x-amz-security-token:(hidden)'"), "{error}");
@@ -99,7 +99,7 @@ async fn what_surely_never_left_is_told_from_what_has_no_answer() {
     let disabled = environment(&url, &[KEYS[0], ("AWS_EC2_METADATA_DISABLED", "true")]);
     let nobody = DynamoDb::new(Provider::new(disabled, client()), None, None).unwrap();
     let unsigned = nobody.call("PutItem", &parameters, WITHIN).await;
-    assert!(matches!(&unsigned, Err(Error::NotSent(why)) if why.contains("no credentials")), "{unsigned:?}");
+    assert!(matches!(&unsigned, Err(Error::NotSent(why)) if why.contains("no AWS credentials")), "{unsigned:?}");
 
     let broken = refused(500, json!({ "__type": "x#InternalServerError", "message": "m" })).await;
     assert!(matches!(&broken, Error::NoAnswer(why) if why.contains("InternalServerError")), "{broken:?}");

@@ -6,10 +6,11 @@ use std::{
 use super::*;
 use crate::mock::{Mock, client, environment};
 
-/// 2030-01-01.
+/// Expiry of the first credentials, 2030-01-01, as time since the Unix epoch.
 const END: Duration = Duration::from_secs(1_893_456_000);
 
-/// Its container is given another key each time: the first until 2030, the others a year longer. Some answers are errors.
+/// Returns a provider whose container endpoint issues a new key on every request. The first key expires in 2030 and the
+/// others in 2031. Request number `n` fails if `is_broken(n)`.
 async fn provider(is_broken: impl Fn(usize) -> bool + Clone + Send + Sync + 'static) -> (Mock, Provider) {
     let count = Arc::new(AtomicUsize::new(0));
     let mock = Mock::start(move |_| {
@@ -40,7 +41,7 @@ async fn temporary_credentials_are_replaced_before_they_end_and_nobody_waits_for
     for _ in 0..3 {
         assert_eq!(id(&provider, early).await, "K1");
     }
-    // On one thread, the search that this begins cannot have answered before the call returns.
+    // The runtime has one thread, so the refresh that this call starts cannot finish before the call returns.
     let late = before_the_end(AHEAD);
     assert_eq!(id(&provider, late).await, "K1");
     let search = provider.lock().search.clone().unwrap().1;
@@ -53,7 +54,7 @@ async fn temporary_credentials_are_replaced_before_they_end_and_nobody_waits_for
 async fn many_who_ask_at_once_cause_one_search_which_outlives_them() {
     let (mock, provider) = provider(|_| false).await;
     let now = before_the_end(Duration::from_secs(3600));
-    assert!(provider.at(now).now_or_never().is_none(), "who gives up at once has started it");
+    assert!(provider.at(now).now_or_never().is_none(), "a caller that gives up immediately still starts the search");
     let all = futures_util::future::join_all((0..20).map(|_| provider.at(now))).await;
     assert!(all.iter().all(|one| one.as_ref().unwrap().id == "K1"));
     assert_eq!(mock.calls().len(), 1);
@@ -68,7 +69,7 @@ async fn a_renewal_that_fails_costs_nothing_until_the_end_and_is_tried_again() {
     let search = provider.lock().search.clone().unwrap().1;
     search.await.unwrap_err();
     assert_eq!(id(&provider, late).await, "K1");
-    assert_eq!(mock.calls().len(), 2, "nobody is asked without a pause");
+    assert_eq!(mock.calls().len(), 2, "searches are rate-limited");
     let over = provider.at(UNIX_EPOCH + END).await.unwrap_err();
     assert!(over.to_string().contains("500"), "{over}");
     assert_eq!(id(&provider, UNIX_EPOCH + END + PAUSE).await, "K4");
@@ -85,12 +86,12 @@ async fn credentials_that_aws_refuses_are_looked_for_anew() {
     search.await.unwrap();
     provider.refused(&first);
     assert_eq!(id(&provider, now + PAUSE * 2).await, "K2");
-    assert!(!provider.lock().is_refused, "a late refusal is about the old ones");
+    assert!(!provider.lock().is_refused, "a late rejection applies only to the old credentials");
 }
 
 const ROLE: &str = "arn:aws:iam::123456789012:role/reader";
 
-/// A provider with fixed keys and no region, whose STS is the mock.
+/// Returns a provider with fixed keys and no configured region that uses the mock as STS.
 fn with_keys(sts: &Mock) -> Provider {
     let keys = [("AWS_ACCESS_KEY_ID", "OWN"), ("AWS_SECRET_ACCESS_KEY", "S"), ("AWS_SESSION_TOKEN", "TOKEN")];
     Provider::new(environment(&sts.url, &keys), client()).or_region("eu-west-3")
@@ -117,7 +118,7 @@ async fn a_role_is_assumed_once_for_all_its_users_and_again_before_it_expires() 
     let calls = sts.calls();
     assert_eq!(calls.len(), 2);
     let body = "Action=AssumeRole&Version=2011-06-15&RoleArn=arn%3Aaws%3Aiam%3A%3A123456789012%3Arole%2Freader\
-                &RoleSessionName=tenure";
+        &RoleSessionName=tenure";
     assert_eq!(calls[0].body, body);
     let signed = calls[0].header("authorization");
     assert!(signed.contains("Credential=OWN/") && signed.contains("/eu-west-3/sts/aws4_request"), "{signed}");

@@ -1,4 +1,4 @@
-//! A task of ECS, or a pod of EKS, asks an address on its own machine.
+//! Credentials for an ECS task or an EKS pod, fetched from an agent on the same machine.
 
 use std::{fs, net::IpAddr, time::Duration};
 
@@ -9,7 +9,8 @@ use crate::environment::Environment;
 
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// Where the agents of ECS and EKS listen. They speak no TLS, and nobody else may be told the token without it.
+/// Addresses of the ECS and EKS agents. They do not support TLS. Apart from loopback, no other host may receive the
+/// authorisation token over plain HTTP.
 const AGENTS: [&str; 3] = ["169.254.170.2", "169.254.170.23", "fd00:ec2::23"];
 
 pub(super) async fn find(environment: &Environment, http: &Client) -> Result<Found, Missing> {
@@ -27,31 +28,31 @@ pub(super) async fn find(environment: &Environment, http: &Client) -> Result<Fou
     if let Some(token) = token(environment).map_err(Missing::Broken)? {
         request = request.header(AUTHORIZATION, token);
     }
-    let broken = |why: String| Missing::Broken(format!("the container's endpoint for credentials: {why}"));
+    let broken = |why: String| Missing::Broken(format!("container credentials endpoint: {why}"));
     let (status, text) = ask(request, PATIENCE).await.map_err(broken)?;
     if !status.is_success() {
-        return Err(broken(format!("it answered {status}; has the task or the pod a role?")));
+        return Err(broken(format!("responded with {status}; check that the task or pod has an IAM role")));
     }
     Issued::read(&text).map_err(broken)
 }
 
-/// The one in the file changes, and is read each time.
+/// Returns the authorisation token for the endpoint. The token file is rotated, so it is read on every call.
 fn token(environment: &Environment) -> Result<Option<String>, String> {
     let name = "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE";
     let Some(path) = environment.get(name) else { return Ok(environment.get("AWS_CONTAINER_AUTHORIZATION_TOKEN")) };
-    let text = fs::read_to_string(&path).map_err(|error| format!("{path}, which {name} names: {error}"))?;
+    let text = fs::read_to_string(&path).map_err(|error| format!("cannot read {path} (from {name}): {error}"))?;
     Ok(Some(text.trim().to_owned()))
 }
 
 fn check(url: &str) -> Result<(), String> {
     let name = "AWS_CONTAINER_CREDENTIALS_FULL_URI";
-    let url = Url::parse(url).map_err(|error| format!("{name} is no URL: {error}"))?;
+    let url = Url::parse(url).map_err(|error| format!("{name} is not a URL: {error}"))?;
     let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
     let is_here = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
     if url.scheme() == "https" || (url.scheme() == "http" && (is_here || AGENTS.contains(&host))) {
         Ok(())
     } else {
-        Err(format!("{name} names {host}, which is not on this machine: that needs https"))
+        Err(format!("{name} points to {host}, which is not on this machine, so it must use https"))
     }
 }
 
@@ -73,8 +74,8 @@ mod tests {
         }
         for url in ["http://a.example/role", "http://127.0.0.1.a.example/", "http://169.254.170.3/", "ftp://localhost/"]
         {
-            assert!(check(url).is_err_and(|why| why.contains("needs https")), "{url}");
+            assert!(check(url).is_err_and(|why| why.contains("must use https")), "{url}");
         }
-        assert!(check("role").is_err_and(|why| why.contains("is no URL")));
+        assert!(check("role").is_err_and(|why| why.contains("is not a URL")));
     }
 }

@@ -1,4 +1,4 @@
-//! A virtual machine asks for its role: the metadata service, version 2.
+//! Credentials for the role of an EC2 instance, fetched from version 2 of the instance metadata service.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use reqwest::{Client, StatusCode};
 use super::{Found, Issued, Missing, ask};
 use crate::environment::Environment;
 
-/// It answers at once, or is not there.
+/// Request timeout. It is short because the metadata service either responds immediately or does not exist.
 const PATIENCE: Duration = Duration::from_secs(1);
 const ROLES: &str = "/latest/meta-data/iam/security-credentials/";
 
@@ -17,23 +17,23 @@ pub(super) async fn find(environment: &Environment, http: &Client) -> Result<Fou
     }
     let named = environment.get("AWS_EC2_METADATA_SERVICE_ENDPOINT");
     let host = named.as_deref().unwrap_or(&environment.hosts.instance).trim_end_matches('/');
-    asked(host, http).await.map_err(|why| Missing::Unset(format!("the instance's metadata at {host}: {why}")))
+    asked(host, http).await.map_err(|why| Missing::Unset(format!("instance metadata service at {host}: {why}")))
 }
 
 async fn asked(host: &str, http: &Client) -> Result<Found, String> {
     let request = http.put(format!("{host}/latest/api/token")).header("x-aws-ec2-metadata-token-ttl-seconds", "60");
-    let (status, token) = ask(request, PATIENCE).await.map_err(|why| {
-        format!("{why} (in a container on an instance, the instance's metadata needs a hop limit of 2)")
-    })?;
+    let (status, token) = ask(request, PATIENCE)
+        .await
+        .map_err(|why| format!("{why} (a container on an EC2 instance needs a metadata hop limit of 2)"))?;
     if !status.is_success() {
-        return Err(format!("it answered {status}"));
+        return Err(format!("responded with {status}"));
     }
     let read = async |path: &str| {
         let request = http.get(format!("{host}{path}")).header("x-aws-ec2-metadata-token", token.trim());
         match ask(request, PATIENCE).await? {
             (StatusCode::NOT_FOUND, _) => Err("the instance has no role".to_owned()),
             (status, text) if status.is_success() => Ok(text),
-            (status, _) => Err(format!("it answered {status}")),
+            (status, _) => Err(format!("responded with {status}")),
         }
     };
     let roles = read(ROLES).await?;

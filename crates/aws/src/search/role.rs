@@ -14,7 +14,7 @@ pub(crate) fn check_arn(arn: &str) -> Result<(), Misconfigured> {
     }
 }
 
-/// Credentials of the role, which STS issues for one hour.
+/// Fetches credentials for the role `arn` from STS. They are valid for one hour.
 pub(crate) async fn assume(arn: &str, source: &Provider, http: &Client) -> Result<Found, NoCredentials> {
     let credentials = source.credentials().await?;
     let failed =
@@ -23,7 +23,7 @@ pub(crate) async fn assume(arn: &str, source: &Provider, http: &Client) -> Resul
     let form = sts::form(&source.environment, "AssumeRole", arn, &[]);
     let found = sts::send(endpoint.post(http, &[sts::CONTENT_TYPE], form, &credentials), &endpoint).await;
     if found.is_err() {
-        // The process's own keys may have been replaced.
+        // The process's own keys may have been rotated, so refresh them before the next attempt.
         source.refused(&credentials);
     }
     found.map_err(failed)

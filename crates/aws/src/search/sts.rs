@@ -14,14 +14,15 @@ pub(super) fn endpoint(environment: &Environment) -> Result<Endpoint, String> {
     Endpoint::new(environment, "sts", None, None).map_err(|error| error.to_string())
 }
 
-/// The body of a request for a role. Tokens go there, because URLs are logged more often than bodies.
+/// Builds the form body of a request to assume a role. Tokens go in the body, because URLs are more likely to be
+/// logged.
 pub(super) fn form(environment: &Environment, action: &str, role: &str, further: &[(&str, &str)]) -> String {
     let session = environment.get("AWS_ROLE_SESSION_NAME").unwrap_or_else(|| "tenure".to_owned());
     let common = [("Action", action), ("Version", "2011-06-15"), ("RoleArn", role), ("RoleSessionName", &session)];
     query(&[&common[..], further].concat())
 }
 
-/// Sends a request for a role. An error may repeat secrets of the request, which the caller has to remove.
+/// Sends a request to assume a role. The error may quote secrets from the request, which the caller must redact.
 pub(super) async fn send(request: RequestBuilder, endpoint: &Endpoint) -> Result<Found, String> {
     let host = &endpoint.host;
     let (status, text) = ask(request, TIMEOUT).await.map_err(|why| format!("{host}: {why}"))?;
@@ -29,12 +30,13 @@ pub(super) async fn send(request: RequestBuilder, endpoint: &Endpoint) -> Result
         let [code, message] = ["Code", "Message"].map(|name| element(&text, name).unwrap_or_default());
         return Err(format!("{host} responded with {status}: {code}: {message}"));
     }
-    let read = |name| element(&text, name).ok_or_else(|| format!("the response of {host} has no {name}"));
+    let read = |name| element(&text, name).ok_or_else(|| format!("the response from {host} has no {name}"));
     let credentials = Credentials::new(read("AccessKeyId")?, read("SecretAccessKey")?, Some(read("SessionToken")?));
     Ok(Found { credentials, until: Some(date(&read("Expiration")?)?) })
 }
 
-/// The text of the first element of that name. STS writes plain XML: no attributes, no sections.
+/// Returns the text of the first XML element called `name`. STS responses are simple XML without attributes or CDATA
+/// sections.
 fn element(xml: &str, name: &str) -> Option<String> {
     let (_, rest) = xml.split_once(&format!("<{name}>"))?;
     let (text, _) = rest.split_once(&format!("</{name}>"))?;

@@ -3,7 +3,7 @@ use crate::mock::{Call, Mock, client, environment};
 
 const ISSUED: &str = r#"{"Code":"Success","AccessKeyId":"AKID","SecretAccessKey":"SECRET","Token":"TOKEN",
     "Expiration":"2030-01-01T00:00:00Z"}"#;
-/// As STS answers; with what is left out here, of no interest.
+/// An STS response, reduced to the elements that we read.
 const ASSUMED: &str = "<AssumeRoleWithWebIdentityResponse><AssumeRoleWithWebIdentityResult><Credentials>\
     <SessionToken>TOKEN</SessionToken><SecretAccessKey>SECRET</SecretAccessKey>\
     <Expiration>2030-01-01T00:00:00.125Z</Expiration><AccessKeyId>AKID</AccessKeyId>\
@@ -20,7 +20,8 @@ async fn found(mock: &str, variables: &[(&str, &str)]) -> Result<Credentials, St
     found.map(|found| found.credentials).map_err(|error| error.to_string())
 }
 
-/// An instance with a role, which wants a token as version 2 does.
+/// Mocks the metadata service of an instance with a role. Like version 2 of the real service, it requires a session
+/// token.
 fn instance(call: &Call) -> (u16, String) {
     let is_told = call.header("x-aws-ec2-metadata-token") == "T";
     match call.line.as_str() {
@@ -44,7 +45,7 @@ async fn the_variables_go_before_the_files_and_these_before_everything_that_must
     assert!(of_variables == Credentials::new("V", "S", Some("T".into())));
     assert!(found("", &[home, container]).await.unwrap() == Credentials::new("F", "S", None));
     let half = found("", &[&keys[..1], &[home]].concat()).await.unwrap_err();
-    assert!(half.ends_with("AWS_ACCESS_KEY_ID is set, and AWS_SECRET_ACCESS_KEY is not"), "{half}");
+    assert!(half.ends_with("AWS_ACCESS_KEY_ID is set, but AWS_SECRET_ACCESS_KEY is not"), "{half}");
 }
 
 #[tokio::test]
@@ -85,7 +86,7 @@ async fn a_pod_shows_the_token_of_its_service_account_to_sts() {
     let error = found(&mock.url, &variables).await.unwrap_err();
     assert!(error.contains("InvalidIdentityToken: \"(hidden)\" is bad"), "{error}");
     let error = found(&mock.url, &variables[2..]).await.unwrap_err();
-    assert!(error.ends_with("AWS_WEB_IDENTITY_TOKEN_FILE is set, and AWS_ROLE_ARN is not"), "{error}");
+    assert!(error.ends_with("AWS_WEB_IDENTITY_TOKEN_FILE is set, but AWS_ROLE_ARN is not"), "{error}");
 }
 
 #[tokio::test]
@@ -125,9 +126,9 @@ async fn what_is_set_up_and_broken_is_told_and_never_passed_over_nor_are_secrets
         _ => instance(call),
     })
     .await;
-    for (path, why) in [("/denied", "403"), ("/cut", "no credentials in it"), ("/undated", "which is no date")] {
+    for (path, why) in [("/denied", "403"), ("/cut", "contains no credentials"), ("/undated", "not a valid date")] {
         let error = found(&mock.url, &[("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI", path)]).await.unwrap_err();
-        assert!(error.contains("the container's endpoint for credentials") && error.contains(why), "{error}");
+        assert!(error.contains("container credentials endpoint") && error.contains(why), "{error}");
         assert!(!error.contains("SECRET") && !error.contains(path), "{error}");
     }
 }

@@ -1,4 +1,4 @@
-//! A pod of Kubernetes shows the token that its service account has, and STS gives it the role.
+//! Credentials for a Kubernetes pod, obtained from STS in exchange for the pod's service account token.
 
 use std::fs;
 
@@ -15,10 +15,10 @@ pub(super) async fn find(environment: &Environment, http: &Client) -> Result<Fou
 }
 
 async fn asked(environment: &Environment, http: &Client, path: &str) -> Result<Found, String> {
-    let role = environment.get("AWS_ROLE_ARN").ok_or_else(|| format!("{FILE} is set, and AWS_ROLE_ARN is not"))?;
-    let token = fs::read_to_string(path).map_err(|error| format!("{path}, which {FILE} names: {error}"))?;
+    let role = environment.get("AWS_ROLE_ARN").ok_or_else(|| format!("{FILE} is set, but AWS_ROLE_ARN is not"))?;
+    let token = fs::read_to_string(path).map_err(|error| format!("cannot read {path} (from {FILE}): {error}"))?;
     if token.trim().is_empty() {
-        return Err(format!("{path}, which {FILE} names, is empty"));
+        return Err(format!("{path} (from {FILE}) is empty"));
     }
     let (token, endpoint) = (token.trim(), sts::endpoint(environment)?);
     let form = sts::form(environment, "AssumeRoleWithWebIdentity", &role, &[("WebIdentityToken", token)]);
