@@ -1,5 +1,5 @@
-//! The one task of a server that appends to the journal and applies it. It does one thing at a time: all that waits
-//! meanwhile goes into the next entry.
+//! The appender: the one task on each server that appends entries to the journal and applies them. It runs one
+//! operation at a time, and batches all commands that arrive in the meantime into the next entry.
 
 use std::{fmt, sync::Arc};
 
@@ -22,68 +22,70 @@ use crate::{
     snapshot,
 };
 
-/// Commands of so many bytes share an entry; one that is larger has its own.
+/// Maximum size of the commands batched into one entry. A larger command gets an entry of its own.
 const ENTRY_BYTES: usize = 256 * 1024;
-/// Every look reads the last entry again, so one that is larger does not stay the last.
+/// Size in bytes above which an entry counts as large. Every poll reads the last entry again, so an empty entry is
+/// appended after a large one to keep polls cheap.
 const HEAVY: usize = 4 * 1024;
-/// A pause before the same place is tried again.
+/// Delay before retrying an append at the same log position.
 const AGAIN: std::time::Duration = std::time::Duration::from_millis(10);
 
-/// What clients want of the appender.
+/// A request from a client of the store to the appender.
 pub(crate) enum Ask {
-    /// This should happen.
+    /// Append this command to the log and reply with its result.
     Do(Command, oneshot::Sender<Result<Reply, Undone>>),
-    /// To be told when all that was acknowledged before is applied.
+    /// Reply once every previously acknowledged commit has been applied on this server.
     Sync(oneshot::Sender<Result<(), Unavailable>>),
 }
 
-/// A command that did not happen, or perhaps did.
+/// The error for a command that either was not applied or has an unknown outcome.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Undone {
     pub(crate) perhaps: bool,
     pub(crate) why: Trouble,
 }
 
-/// Why the appender could not do something.
+/// The reason why an appender operation failed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Trouble {
-    /// Not for the moment.
+    /// A temporary failure. A retry may succeed.
     Failed(Failed),
-    /// Never, with this release.
+    /// This release cannot read the journal, so retrying is pointless.
     Unreadable(Unreadable),
 }
 
 pub(crate) struct Appender {
     pub(crate) shared: Arc<Shared>,
     asks: mpsc::Receiver<Ask>,
-    /// A snapshot that is to be saved.
+    /// A snapshot that is waiting to be saved.
     due: Option<Replica>,
-    /// Entries were skipped with the help of a snapshot: whose they were is not known here.
+    /// Whether entries were skipped by loading a snapshot. If so, this server cannot tell whether its own entry was
+    /// among them.
     skipped: bool,
-    /// Since when the last entry is a large one.
+    /// The time at which the last entry was applied, if that entry is a large one.
     heavy: Option<Instant>,
-    /// When it last saw all that is in the journal.
+    /// The last time this server read the journal to its end.
     pub(crate) looked: Instant,
     pub(crate) pause: Option<Pause>,
 }
 
-/// An entry that is to be written, wherever the log ends.
+/// An entry waiting to be appended, which has no log position yet.
 pub(crate) struct Draft {
     tag: u64,
     entry: Entry,
     body: Vec<u8>,
-    /// An attempt had no answer.
+    /// Whether an attempt to write the entry got no response, and so may have succeeded.
     unanswered: bool,
 }
 
-/// What became of a draft at one place.
+/// The outcome of trying to write a draft at one log position.
 pub(crate) enum Placed {
     Here(Vec<Reply>),
-    /// Another entry is there.
+    /// Another entry occupies that position.
     Taken(Draft),
 }
 
-/// All that waits.
+/// The waiting requests that are handled together.
 #[derive(Default)]
 struct Batch {
     commands: Vec<Command>,
@@ -92,7 +94,7 @@ struct Batch {
 }
 
 impl Batch {
-    /// Takes all that waits, as far as it fits. What does not is given back.
+    /// Adds waiting requests to the batch until it is full. Returns the first request that did not fit.
     fn fill(&mut self, first: Option<Ask>, asks: &mut mpsc::Receiver<Ask>) -> Option<Ask> {
         let (mut next, mut bytes) = (first.or_else(|| asks.try_recv().ok()), 0);
         while let Some(ask) = next {
@@ -113,7 +115,7 @@ impl Batch {
         None
     }
 
-    /// A caller may be gone.
+    /// Sends the result to every caller in the batch. Callers that have stopped waiting are ignored.
     fn answer(self, done: Result<Vec<Reply>, Undone>) {
         let synced = done.as_ref().map(|_| ()).map_err(|undone| Unavailable { why: undone.why.to_string() });
         self.syncs.into_iter().for_each(|caller| drop(caller.send(synced.clone())));
@@ -129,7 +131,7 @@ impl Appender {
         Appender { shared, asks, due: None, skipped: false, heavy: None, looked: Instant::now(), pause: None }
     }
 
-    /// Runs as long as somebody uses the store and this release can read the journal.
+    /// Runs until the store is dropped or the journal turns out to be unreadable by this release.
     pub(crate) async fn run(mut self) {
         let (mut held, mut look) = (None, Instant::now());
         loop {
@@ -147,7 +149,7 @@ impl Appender {
             };
             let mut batch = Batch::default();
             held = batch.fill(first, &mut self.asks);
-            // The task that looks after the leases asks sooner, while nothing is wrong.
+            // This timer is only a fallback. Normally the lease observer requests a sync before it fires.
             look = Instant::now() + self.shared.settings.look * 3 / 2;
             if let Err(unreadable) = self.serve(batch).await {
                 return (self.shared.settings.hooks.unreadable)(unreadable);
@@ -172,7 +174,8 @@ impl Appender {
             }
         }
         self.go_on_after_a_loss().await?;
-        // Not at once: those who wrote it are likely to write more. And while a loss is made good, the server that does that must not
+        // Append an empty entry after a large one, to keep polls cheap. Wait one poll interval first, because the
+        // writer is likely to append more anyway. Skip this during a recovery, because the recovering server must not
         // find another entry after its own.
         let (is_suspended, look) = (self.shared.seen().replica.suspended.is_some(), self.shared.settings.look);
         if self.heavy.take_if(|since| !is_suspended && since.elapsed() >= look).is_some() {
@@ -199,7 +202,7 @@ impl Appender {
         self.closed().map_or(Ok(()), |why| Err(Undone::surely(why)))
     }
 
-    /// Appends commands, wherever the log ends.
+    /// Appends commands at the end of the log and returns their replies.
     async fn append(&mut self, commands: Vec<Command>) -> Result<Vec<Reply>, Undone> {
         let until = self.until();
         if self.closed().is_some() {
@@ -207,7 +210,7 @@ impl Appender {
         }
         let (pieces, last) = pieces::entries(commands);
         for piece in pieces {
-            // Without the last one, nothing happens.
+            // The commands only take effect with the last entry, so a failure here means that they were not applied.
             self.settle(piece, until).await.map_err(|undone| Undone::surely(undone.why))?;
         }
         let replies = self.settle(last, until).await?;
@@ -215,7 +218,7 @@ impl Appender {
         Ok(replies)
     }
 
-    /// Puts an entry wherever the log ends.
+    /// Appends one entry. If another server takes the position, retries at the next one until the deadline.
     async fn settle(&mut self, entry: Entry, until: Instant) -> Result<Vec<Reply>, Undone> {
         let mut draft = Draft::of(entry);
         loop {
@@ -227,13 +230,18 @@ impl Appender {
                 return Err(draft.undone(why));
             }
             if Instant::now() >= until {
-                let contended = || Trouble::not_now("too many others write at the same time");
+                let contended = || {
+                    Trouble::not_now(
+                        "cannot append to the journal: too many other servers are writing at the same time",
+                    )
+                };
                 return Err(draft.undone(self.shared.database.append_error().map_or_else(contended, Trouble::Failed)));
             }
         }
     }
 
-    /// Puts an entry at the end of the log as this server knows it, and finds out whether it is there.
+    /// Tries to write an entry at the end of the log as this server knows it, and determines whether the write
+    /// succeeded.
     pub(crate) async fn place(&mut self, mut draft: Draft, until: Instant) -> Result<Placed, Undone> {
         let (mark, before) = self.end(draft.tag);
         loop {
@@ -247,12 +255,14 @@ impl Appender {
             match self.catch_up(until, Some(draft.tag)).await {
                 Ok(Some(replies)) => return Ok(Placed::Here(replies)),
                 Ok(None) if self.skipped && draft.unanswered => {
-                    let why = "the database did not answer, and others have trimmed the log since";
+                    let why = "the database did not respond to the write, and the log has since been trimmed, so the \
+                        outcome is unknown";
                     return Err(draft.undone(Trouble::not_now(why)));
                 }
                 Ok(None) => (),
                 Err(Trouble::Failed(read)) => {
-                    // The read may only have run out of the time that a rejected write has used up.
+                    // Prefer the write's error. The read may have timed out only because a rejected write used up the
+                    // time.
                     let write = self.shared.database.append_error().filter(|write| !write.is_timeout());
                     return Err(draft.undone(Trouble::Failed(write.unwrap_or(read))));
                 }
@@ -265,7 +275,8 @@ impl Appender {
         }
     }
 
-    /// Puts an entry at the end of the log, if nobody else is there. A missing answer is found out at the next look.
+    /// Makes one attempt to append an entry, and gives up if the position is taken. If the response is lost, the next
+    /// poll finds the entry.
     pub(crate) async fn put_once(&mut self, entry: Entry) {
         let draft = Draft::of(entry);
         let (mark, before) = self.end(draft.tag);
@@ -276,13 +287,13 @@ impl Appender {
         }
     }
 
-    /// Where the next entry goes, and the tag of the one before it.
+    /// Returns the position of the next entry and the tag of the entry before it.
     fn end(&self, tag: u64) -> (Mark, u64) {
         let replica = &self.shared.seen().replica;
         (Mark { at: replica.next(), tag }, replica.last.map_or(0, |last| last.tag))
     }
 
-    /// Applies an entry that follows the last one.
+    /// Applies the next entry of the log and returns the replies to its commands.
     fn applied(&mut self, mark: Mark, entry: Entry, bytes: usize) -> Vec<Reply> {
         self.heavy = (bytes > HEAVY).then(Instant::now);
         let seen = &mut *self.shared.seen();
@@ -294,8 +305,8 @@ impl Appender {
         replies
     }
 
-    /// Applies all that is in the log as of a moment after the call. The replies are those to the entry with that tag, if
-    /// it came by.
+    /// Applies every entry that was in the log when this call began, and possibly later ones. If one of them has the
+    /// tag `mine`, returns the replies to its commands.
     pub(crate) async fn catch_up(&mut self, until: Instant, mine: Option<u64>) -> Result<Option<Vec<Reply>>, Trouble> {
         let (mut replies, mut stuck) = (None, false);
         loop {
@@ -310,7 +321,7 @@ impl Appender {
                 Continuation::Follows => self.follow(page.rows, mine, &mut replies)?,
                 Continuation::Trimmed => false,
                 Continuation::Lost => {
-                    // What has just been read may be forgotten, too.
+                    // Discard the replies, because the entries that were just read may have been lost too.
                     replies = None;
                     self.lose().await?;
                     continue;
@@ -324,18 +335,19 @@ impl Appender {
                     self.has_looked();
                     return Ok(replies);
                 }
-                // A page is not always of one moment: what it lacked is there at the next look, or was trimmed.
+                // A page is not always a consistent snapshot. A missing entry either shows up in the next read or was
+                // trimmed, in which case we load a snapshot.
                 false if stuck || sequel == Continuation::Trimmed => self.reload().await?,
                 false => (),
             }
             stuck = !whole && next == before;
             if Instant::now() >= until {
-                return Err(Trouble::not_now("the journal is too long to be read in time"));
+                return Err(Trouble::not_now("timed out while reading the journal; this server is too far behind"));
             }
         }
     }
 
-    /// All that is in the journal was seen.
+    /// Records that this server has read the journal to its end.
     fn has_looked(&mut self) {
         let (now, max_unseen) = (Instant::now(), self.max_unseen());
         let before = std::mem::replace(&mut self.looked, now);
@@ -344,7 +356,7 @@ impl Appender {
         }
     }
 
-    /// Applies rows. False if something between them is missing.
+    /// Applies the entries in `rows`. Returns false if there is a gap between them.
     fn follow(
         &mut self,
         rows: Vec<JournalRow>,
@@ -368,7 +380,7 @@ impl Appender {
         Ok(true)
     }
 
-    /// Goes on from a snapshot, because others have trimmed what comes next here.
+    /// Loads the newest snapshot, because other servers have trimmed the entries that this server needs next.
     async fn reload(&mut self) -> Result<(), Trouble> {
         let newest = snapshot::newest(&self.shared, u64::MAX).await?;
         let seen = &mut *self.shared.seen();
@@ -379,24 +391,26 @@ impl Appender {
         Ok(())
     }
 
-    /// The last entry that was applied here is not there any more: goes back to what there is.
+    /// Rolls back to what the database still has, because the last entry applied on this server is missing from it.
     async fn lose(&mut self) -> Result<(), Trouble> {
-        // If only a replica lagged, the missing entry comes by again on the way from there.
+        // If the read merely went to a lagging database replica, replaying from this snapshot finds the missing entry
+        // again.
         let last = self.shared.seen().replica.resume_from();
         let left = snapshot::newest(&self.shared, last).await?.unwrap_or_default();
         self.shared.seen().lose(left);
         Ok(())
     }
 
-    /// Puts the first entry, if there is none.
+    /// Bootstraps the cluster by writing the first entry, unless one exists.
     async fn found_cluster(&mut self, until: Instant) -> Result<(), Trouble> {
         let known = self.shared.seen().missing.map(|missing| missing.cluster);
         let cluster = known.unwrap_or_else(|| u128::from(draw()) << 64 | u128::from(draw()));
         let (tag, body) = (draw(), encode(&Entry::Founded { cluster }));
         let database = &self.shared.database;
         let first = database.add(Space::Log, JournalRow { at: 0, tag, body }, until).await?;
-        // The log may have had no beginning because it was trimmed, while this server slept between look and put. Then
-        // later entries show everybody that this one is none.
+        // If this server stalled between its read and this write, position 0 may have been free only because the log
+        // was trimmed. In that case remove the entry again. Until then, the later entries show other servers that it is
+        // not a real first entry.
         if first && snapshot::newest(&self.shared, u64::MAX).await?.is_some() {
             database.remove(Space::Log, 0, tag, until).await?;
         }
@@ -416,7 +430,7 @@ impl Draft {
 }
 
 impl Undone {
-    /// It did not happen, and will not.
+    /// Creates the error for a command that definitely was not applied and never will be.
     pub(crate) fn surely(why: Trouble) -> Undone {
         Undone { perhaps: false, why }
     }

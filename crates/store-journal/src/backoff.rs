@@ -14,21 +14,22 @@ use tokio::{
 
 use crate::{health::RequestKind, shared::draw};
 
-/// Requests of one kind are spaced out after this many consecutive failures.
+/// Number of consecutive failures after which requests of one kind are delayed.
 const FAILURES_BEFORE_BACKOFF: u32 = 3;
 const FIRST_PAUSE: Duration = Duration::from_millis(40);
-/// Short enough for a session to survive a brief outage.
+/// Maximum delay between retries. It is short enough for a session to survive a brief outage.
 const MAX_PAUSE: Duration = Duration::from_millis(500);
 
-/// `first`, doubled for each earlier retry up to `max`, and then reduced at random by up to half so that servers do not
-/// retry in step.
+/// Returns the delay before a retry: `first`, doubled for each earlier retry up to `max`, then randomly reduced by up
+/// to half so that servers do not retry in lockstep.
 pub(crate) fn jittered_pause(first: Duration, max: Duration, retries: u32) -> Duration {
     let pause = first.saturating_mul(2u32.saturating_pow(retries)).min(max);
     pause * (500 + (draw() % 500) as u32) / 1_000
 }
 
-/// One growing pause, shared by all of a server's failing requests, so that their rate does not depend on the number of
-/// callers. Failures are counted by kind: a database that rejects only writes is still read at full speed.
+/// An exponential backoff shared by all of a server's failing requests, so that the retry rate does not depend on the
+/// number of callers. Failures are counted per kind of request, so a database that rejects only writes is still read at
+/// full speed.
 #[derive(Default)]
 pub(crate) struct Backoff {
     state: Mutex<State>,
@@ -40,17 +41,17 @@ pub(crate) struct Backoff {
 #[derive(Default)]
 struct State {
     failures: BTreeMap<RequestKind, u32>,
-    /// The earliest time for the next request of a failing kind.
+    /// The earliest time at which the next request of a failing kind may be sent.
     next: Option<Instant>,
 }
 
 impl State {
-    /// How many pauses requests of this kind have had, if they are being spaced out.
+    /// Returns how many times requests of this kind have been delayed, or `None` if they are not backing off.
     fn retries(&self, kind: RequestKind) -> Option<u32> {
         self.failures.get(&kind)?.checked_sub(FAILURES_BEFORE_BACKOFF)
     }
 
-    /// Admits a request now, or returns the time to wait for.
+    /// Admits a request now, or returns the time until which it must wait.
     fn admit(&mut self, kind: RequestKind, now: Instant) -> Result<(), Instant> {
         let Some(retries) = self.retries(kind) else { return Ok(()) };
         if let Some(next) = self.next.filter(|next| now < *next) {
@@ -88,7 +89,8 @@ impl Backoff {
         *failures = failures.saturating_add(1);
     }
 
-    /// When a kind that was spaced out succeeds, the outage is probably over, so all other kinds are retried at once.
+    /// Records a success. If this kind of request was backing off, the outage is probably over, so all other kinds are
+    /// retried immediately.
     pub(crate) fn succeeded(&self, kind: RequestKind) {
         let state = &mut *self.state();
         if state.retries(kind).is_some() {

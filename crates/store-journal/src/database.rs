@@ -1,4 +1,4 @@
-//! The database as a server uses it: asked again while there is time, and known to be well or not.
+//! Wraps a database driver with retries, deadlines and health tracking.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -14,11 +14,11 @@ use crate::{
     health::{DatabaseHealth, Health, RequestKind, Verb},
 };
 
-/// The minimum pause before a retry. [`Backoff`] adds to it once failures repeat.
+/// Minimum delay before a retry. [`Backoff`] adds to it when failures repeat.
 const AGAIN: Duration = Duration::from_millis(20);
-const NO_RESPONSE: &str = "the database does not answer";
+const NO_RESPONSE: &str = "the database is not responding";
 
-/// A driver, and how its database is.
+/// A database driver, together with the health and backoff state of its database.
 pub(crate) struct Database {
     driver: Arc<dyn Driver>,
     health: Mutex<Health>,
@@ -38,22 +38,23 @@ impl Database {
         self.health().report(Instant::now())
     }
 
-    /// Why writes to the log fail, if the last one did.
+    /// Returns the error of the last write to the log, if that write failed.
     pub(crate) fn append_error(&self) -> Option<Failed> {
         self.health().error((Space::Log, Verb::Write)).cloned()
     }
 
-    /// Whether it has to be tried if leases can be renewed.
+    /// Whether this server should send a probe write to find out if leases can be renewed.
     pub(crate) fn is_unsure(&self) -> bool {
         self.health().is_unsure(Instant::now())
     }
 
-    /// Since when leases could be renewed, for all that this server knows: not before now, if it does not.
+    /// Returns the time since which lease renewals have been possible without interruption. Returns the current time if
+    /// this server does not know.
     pub(crate) fn renewable_since(&self) -> Instant {
         self.health().renewable_since(Instant::now())
     }
 
-    /// A page of rows, asked for until there is one or the time is over.
+    /// Reads a page of rows, retrying until the deadline.
     pub(crate) async fn read(&self, space: Space, from: u64, until: Instant) -> Result<Page, Failed> {
         loop {
             match self.once((space, Verb::Read), until, || self.driver.read(space, from)).await {
@@ -64,7 +65,7 @@ impl Database {
         }
     }
 
-    /// Tries to write a row, once: what follows from a missing answer is for the caller to find out.
+    /// Makes one attempt to write a row. If there is no response, the caller must find out whether the write happened.
     pub(crate) async fn put(
         &self,
         space: Space,
@@ -75,7 +76,8 @@ impl Database {
         self.once((space, Verb::Write), until, || self.driver.put(space, row, condition)).await
     }
 
-    /// Writes a row where none is, whatever becomes of answers. Whether it is there.
+    /// Inserts a row if its position is free, retrying until the deadline. After a lost response, reads the position
+    /// back to check. Returns whether this row is the one stored.
     pub(crate) async fn add(&self, space: Space, row: JournalRow, until: Instant) -> Result<bool, Failed> {
         let mut unanswered = false;
         loop {
@@ -122,7 +124,7 @@ impl Database {
         })
     }
 
-    /// The most informative error among the current failures of this kind.
+    /// Returns the most informative recent error for this kind of request.
     fn cause(&self, kind: RequestKind) -> String {
         self.health().error(kind).map_or(NO_RESPONSE, Failed::why).to_owned()
     }

@@ -1,93 +1,96 @@
-//! What a database must be able to do to carry the store: four verbs over numbered rows.
+//! The interface that a database must implement to hold the store: four operations on numbered rows.
 
 use std::fmt;
 
 use futures_util::future::BoxFuture;
 
-/// A row's body has at most so many bytes: what an item of DynamoDB holds, with its names and numbers.
+/// Maximum size of a row's body, in bytes. This is what fits in a DynamoDB item alongside the attribute names and
+/// numbers.
 pub const BODY_MAX: usize = 390 * 1024;
 
-/// Rows of different purpose are numbered apart.
+/// A section of the table. Each space holds one kind of row and is numbered separately.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u8)]
 pub enum Space {
-    /// What happened, entry after entry, without a gap.
+    /// The log entries, numbered consecutively without gaps.
     Log = 0,
     /// One row for each lease.
     Lease = 1,
-    /// Snapshots of the state, in pieces.
+    /// Snapshots of the state, split into pieces.
     Snapshot = 2,
 }
 
-/// A row of the table.
+/// A row of the journal table.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct JournalRow {
-    /// Its number within its space.
+    /// The row's number within its space.
     pub at: u64,
-    /// Drawn by its writer, so that two writers' rows are never taken for each other.
+    /// A random number chosen by the writer, so that rows from different writers can always be told apart.
     pub tag: u64,
-    /// Its content.
+    /// The encoded content of the row.
     pub body: Vec<u8>,
 }
 
-/// Some rows, in order of their numbers.
+/// A page of rows, in ascending order of row number.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Page {
-    /// The rows; none, if there are none from that number on.
+    /// The rows. Empty if there are no rows at or after the requested number.
     pub rows: Vec<JournalRow>,
-    /// Whether others may follow.
+    /// Whether more rows may follow this page.
     pub more: bool,
 }
 
-/// What must hold for a row to be written.
+/// The condition under which a row is written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum If {
-    /// There is no row of that number.
+    /// No row with this number exists.
     Absent,
-    /// There is no row of that number, and the one before it has this tag.
+    /// No row with this number exists, and the preceding row has the given tag.
     After(u64),
-    /// There is a row of that number with this tag. It is replaced.
+    /// A row with this number exists and has the given tag. The write replaces it.
     Tagged(u64),
 }
 
-/// Why there is no answer.
+/// The ways in which a database request can fail.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Failed {
-    /// The call surely did nothing, and will do nothing.
+    /// The request definitely had no effect and will have none.
     NotSent(String),
-    /// The call may have happened, or may still happen.
+    /// The outcome is unknown: the request may have taken effect, or may still do so.
     NoAnswer(String),
 }
 
-/// A table in some database. Each call happens whole, at one moment between the call and its answer, and sees all that
-/// was answered before it began. Dropping a future is allowed; whether the call happens is then unknown.
+/// A journal table in a database. Calls must be linearisable: each takes effect atomically at some point between
+/// request and response, and sees every call that completed before it began. A future may be dropped, in which case the
+/// outcome of the call is unknown.
 pub trait Driver: Send + Sync + 'static {
-    /// The rows from a number on: a page of them.
+    /// Reads a page of rows, starting at row number `from`.
     fn read(&self, space: Space, from: u64) -> BoxFuture<'_, Result<Page, Failed>>;
 
-    /// Writes a row if the condition holds. Whether it did.
+    /// Writes a row if the condition holds. Returns whether the row was written.
     fn put(&self, space: Space, row: JournalRow, condition: If) -> BoxFuture<'_, Result<bool, Failed>>;
 
-    /// Removes a row if it has that tag. Whether it did.
+    /// Removes a row if it has the given tag. Returns whether the row was removed.
     fn remove(&self, space: Space, at: u64, tag: u64) -> BoxFuture<'_, Result<bool, Failed>>;
 
-    /// Removes all rows below a number; not all at one moment, but those of the log in their order. If an entry went while
-    /// the one before it was there, a writer that is far behind would put its own in its place.
+    /// Removes all rows numbered below `below`. This need not be atomic, but log entries must be removed in ascending
+    /// order. If an entry were removed before its predecessor, a writer that is far behind could write its own entry
+    /// into the gap.
     fn trim(&self, space: Space, below: u64) -> BoxFuture<'_, Result<(), Failed>>;
 }
 
 impl Failed {
-    /// Why, for people.
+    /// Returns the error message.
     pub fn why(&self) -> &str {
         match self {
             Failed::NotSent(why) | Failed::NoAnswer(why) => why,
         }
     }
 
-    /// Whether this only reports that time ran out, and so names no cause. Logins and HTTP clients report their errors as
-    /// text, so the text decides. This affects which error is shown, and nothing else.
+    /// Whether the error is only a timeout, and so does not name a cause. Logins and HTTP clients report their errors
+    /// as text, so this matches on the message. It only affects which error is shown.
     pub(crate) fn is_timeout(&self) -> bool {
-        const PHRASES: [&str; 4] = ["not answer", "no answer", "timed out", "deadline has elapsed"];
+        const PHRASES: [&str; 4] = ["not respond", "no response", "timed out", "deadline has elapsed"];
         PHRASES.iter().any(|phrase| self.why().contains(phrase))
     }
 }
@@ -100,12 +103,12 @@ impl fmt::Display for Failed {
 
 impl std::error::Error for Failed {}
 
-/// Why there is no table to begin with.
+/// The reason why the journal table could not be opened.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Unopened {
-    /// Nobody answers as they should. Another attempt may find somebody.
+    /// The database is unreachable or not responding properly. A retry may succeed.
     Away(String),
-    /// It cannot be used until somebody has done something; what.
+    /// The table cannot be used until an operator intervenes. The message says what to do.
     Unusable(String),
 }
 

@@ -1,4 +1,4 @@
-//! The journal in a table of DynamoDB.
+//! The journal driver for DynamoDB.
 
 mod schema;
 
@@ -19,24 +19,27 @@ use crate::{
 
 pub use schema::{TABLE, schema};
 
-/// The most rows that one call removes.
+/// Maximum number of rows that one batch request deletes.
 const BATCH: usize = 25;
-/// A call is not repeated with less time than this: it might be done and have no answer.
+/// A request is only retried if at least this much time remains. With less, it could take effect but time out before
+/// the response arrives.
 const ANSWER: Duration = Duration::from_millis(100);
-/// Finding credentials, and a first connection, take longer than a call. Scaled with the RPC timeout.
+/// Timeout for requests while opening the table, scaled with the RPC timeout. It is longer than for other requests
+/// because it includes finding credentials and making the first connection.
 const OPENING: Duration = Duration::from_secs(10);
-/// A table is made in seconds.
+/// Maximum time to wait for a new table to become active. This normally takes a few seconds.
 const MAKING: Duration = Duration::from_secs(60);
-/// So often it is looked whether it is there.
+/// Interval between checks of whether a new table is active.
 const LOOK: Duration = Duration::from_millis(250);
-/// The first pause after a conflict with another transaction, which is over in milliseconds.
+/// Initial backoff after a conflict with another transaction. Conflicts clear within milliseconds.
 const CONFLICT_PAUSE: Duration = Duration::from_millis(30);
-/// The first pause after throttling. It allows about three attempts within the default timeout.
+/// Initial backoff after throttling. It allows about three attempts within the default timeout.
 const THROTTLED_PAUSE: Duration = Duration::from_millis(200);
-/// Both pauses double with each retry, up to this.
+/// Upper limit for the conflict and throttling backoffs, which double with each retry.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
-/// A table with the keys `p` (the space) and `n` (the row's number), and with `t` (its tag) and `b` (its body).
+/// A DynamoDB journal table. The keys are `p` (the space) and `n` (the row number), and the other attributes are `t`
+/// (the tag) and `b` (the body).
 #[derive(Clone, Debug)]
 pub struct DynamoDbTable {
     dynamodb: DynamoDb,
@@ -45,10 +48,10 @@ pub struct DynamoDbTable {
 }
 
 impl DynamoDbTable {
-    /// The table of that name, which is made if it is not there. From then on each call has so long.
+    /// Opens the table `name`, creating it if it does not exist. Later requests time out after `request_timeout`.
     ///
     /// # Errors
-    /// There is no answer, or the table cannot be used or made; what to do.
+    /// Fails if DynamoDB does not respond, or the table cannot be used or created. The message says what to do.
     pub async fn open(dynamodb: DynamoDb, name: &str, patience: Duration) -> Result<DynamoDbTable, Unopened> {
         let table = DynamoDbTable { dynamodb, name: name.to_owned(), patience };
         let end = Instant::now() + MAKING;
@@ -56,18 +59,19 @@ impl DynamoDbTable {
             match table.call("DescribeTable", &json!({ "TableName": name }), table.opening_timeout()).await {
                 Ok(answer) => match answer["Table"]["TableStatus"].as_str().unwrap_or_default() {
                     _ if !schema::is_ours(&answer["Table"]) => {
-                        return Err(table.unusable("is not Tenure's: it has other keys. Name another one"));
+                        return Err(table
+                            .unusable("is not a Tenure store: it has a different key schema. Use another table name"));
                     }
                     "ACTIVE" | "UPDATING" => return table.check_replication(&answer["Table"]).map(|()| table),
                     "CREATING" => {}
-                    status => return Err(table.unusable(&format!("cannot be used: it is {status}"))),
+                    status => return Err(table.unusable(&format!("cannot be used because its status is {status}"))),
                 },
                 Err(Error::Refused(AwsRefusal { why: RefusalKind::NotFound, .. })) => table.make().await?,
                 Err(error) => return Err(unopened(error)),
             }
             sleep(LOOK).await;
         }
-        Err(table.unusable(&format!("is still being made after {} s", MAKING.as_secs())))
+        Err(table.unusable(&format!("is still being created after {} s", MAKING.as_secs())))
     }
 
     fn opening_timeout(&self) -> Duration {
@@ -96,13 +100,13 @@ impl DynamoDbTable {
         Ok(())
     }
 
-    /// Has it made. It takes a while until it can be used.
+    /// Requests the creation of the table. The table becomes usable some time later.
     async fn make(&self) -> Result<(), Unopened> {
         match self.call("CreateTable", &schema::definition(&self.name), self.opening_timeout()).await {
-            // Another server may have been quicker.
+            // Another server may have created the table first.
             Ok(_) | Err(Error::Refused(AwsRefusal { why: RefusalKind::InUse, .. })) => Ok(()),
             Err(Error::Refused(why)) => Err(self.unusable(&format!(
-                "is not there, and could not be made ({why}). Somebody who may make it runs:\n\n{}",
+                "does not exist and could not be created ({why}). Ask a user who may create tables to run:\n\n{}",
                 schema(&self.name, Some(self.dynamodb.region()))
             ))),
             Err(error) => Err(unopened(error)),
@@ -133,7 +137,7 @@ impl DynamoDbTable {
         }
     }
 
-    /// Whether a write was done; not, if its condition does not hold.
+    /// Sends a conditional write. Returns false if the condition did not hold.
     async fn write(&self, operation: &str, parameters: Value) -> Result<bool, Failed> {
         match self.call(operation, &parameters, self.patience).await {
             Ok(_) => Ok(true),
@@ -142,7 +146,8 @@ impl DynamoDbTable {
         }
     }
 
-    /// The rows whose number compares like that.
+    /// Queries one page of the rows whose number satisfies `comparison` with `at`. Also returns whether more rows may
+    /// follow.
     async fn query(
         &self,
         space: Space,
@@ -161,11 +166,11 @@ impl DynamoDbTable {
         let more = !answer["LastEvaluatedKey"].is_null();
         match answer["Items"].take() {
             Value::Array(items) => Ok((items, more)),
-            _ => Err(Failed::NoAnswer("DynamoDB answered a query without items".to_owned())),
+            _ => Err(Failed::NoAnswer("DynamoDB's response to a query has no Items field".to_owned())),
         }
     }
 
-    /// Removes some rows, each after the one before it. A batch would take them in any order.
+    /// Deletes rows one at a time, in order. A batch request could delete them in any order.
     async fn remove_in_order(&self, keys: &[Value]) -> Result<(), Failed> {
         for key in keys {
             self.write("DeleteItem", json!({ "TableName": self.name, "Key": key })).await?;
@@ -173,7 +178,7 @@ impl DynamoDbTable {
         Ok(())
     }
 
-    /// Removes some rows, given by their keys.
+    /// Deletes the rows with the given keys in a batch, retrying those that DynamoDB leaves unprocessed.
     async fn remove_all(&self, keys: &[Value]) -> Result<(), Failed> {
         let requests = keys.iter().map(|key| json!({ "DeleteRequest": { "Key": key } }));
         let mut left: Vec<Value> = requests.collect();
@@ -188,7 +193,10 @@ impl DynamoDbTable {
             if rest.len() < left.len() {
                 end = Instant::now() + self.patience;
             } else if Instant::now() > end {
-                return Err(Failed::NoAnswer(format!("DynamoDB is too busy to remove rows of {}", self.name)));
+                return Err(Failed::NoAnswer(format!(
+                    "cannot delete rows from the DynamoDB table {}: DynamoDB is too busy",
+                    self.name
+                )));
             }
             left = rest;
             sleep(jittered_pause(CONFLICT_PAUSE, MAX_PAUSE, retries)).await;
@@ -203,8 +211,12 @@ impl Driver for DynamoDbTable {
         Box::pin(async move {
             let (items, more) = self.query(space, ">=", from, "n, t, b").await?;
             let rows: Option<Vec<JournalRow>> = items.iter().map(row).collect();
-            let strange =
-                || Failed::NotSent(format!("the DynamoDB table {} has items that are not Tenure's", self.name));
+            let strange = || {
+                Failed::NotSent(format!(
+                    "the DynamoDB table {} contains items that were not written by Tenure",
+                    self.name
+                ))
+            };
             Ok(Page { rows: rows.ok_or_else(strange)?, more })
         })
     }
@@ -254,7 +266,7 @@ impl Driver for DynamoDbTable {
     }
 }
 
-/// DynamoDB takes and gives numbers as text, and keeps 38 digits.
+/// Encodes a number attribute. DynamoDB transmits numbers as strings and keeps 38 digits of precision.
 fn number(n: u64) -> Value {
     json!({ "N": n.to_string() })
 }
@@ -263,7 +275,7 @@ fn key(space: Space, at: u64) -> Value {
     json!({ "p": number(space as u64), "n": number(at) })
 }
 
-/// The same under the condition that the row is there and has that tag.
+/// Adds the condition that the row exists and has the given tag.
 fn with_tag(mut parameters: Value, tag: u64) -> Value {
     parameters["ConditionExpression"] = json!("t = :t");
     parameters["ExpressionAttributeValues"] = json!({ ":t": number(tag) });
@@ -289,7 +301,8 @@ fn is_condition(why: &RefusalKind) -> bool {
     }
 }
 
-/// Whether others were the reason. A condition that does not hold is an answer, whoever else was there.
+/// Whether a request failed only because of a conflict or throttling, and so can be retried. A failed condition is
+/// final, even if the transaction also had a conflict.
 fn is_in_the_way(why: &RefusalKind) -> bool {
     match why {
         RefusalKind::Conflict | RefusalKind::Throttled => true,
@@ -317,7 +330,7 @@ fn unopened(error: Error) -> Unopened {
 fn failed(error: Error) -> Failed {
     match error {
         Error::NoAnswer(why) => Failed::NoAnswer(why),
-        // Who refuses has done nothing.
+        // A rejected request had no effect, just like one that was never sent.
         error @ (Error::NotSent(_) | Error::Refused(_)) => Failed::NotSent(error.to_string()),
     }
 }

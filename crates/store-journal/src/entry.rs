@@ -1,53 +1,55 @@
-//! What an entry of the log says, and in which bytes.
+//! The entries of the log and their encoding.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tenure_store::state::Command;
 
-/// The format of everything that this release writes. It reads all up to it. A release writes what the one before it
-/// can read: a change in what [`StoreState::apply`](tenure_store::state::StoreState::apply) makes of a recorded command is a new
-/// format, too.
+/// The format version that this release writes. It can read all versions up to this one. A release must write a format
+/// that the previous release can read. Changing how [`StoreState::apply`](tenure_store::state::StoreState::apply)
+/// treats a recorded command also counts as a new format.
 pub(crate) const FORMAT: u8 = 1;
 
-/// What happened.
+/// An entry of the log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Entry {
-    /// The cluster began: the first entry of all.
+    /// The cluster was bootstrapped with this ID. This is always the first entry.
     Founded { cluster: u128 },
-    /// These commands, in this order.
+    /// Commands to apply, in order.
     Commands(Vec<Command>),
-    /// A piece of commands that are too large for a row. Others may write in between.
+    /// One piece of a batch of commands that is too large for a row. Other servers' entries may come between the
+    /// pieces.
     Piece { of: u64, bytes: Vec<u8> },
-    /// All pieces are there, so many bytes: the commands happen here.
+    /// Marks the end of the pieces, which total `length` bytes. Their commands take effect at this entry.
     Whole { of: u64, length: usize },
-    /// The database has forgotten what was acknowledged. Nobody is served until [`Entry::Resumed`]. A server that knew what is
-    /// lost says with which clock, at least, nothing is given out twice.
+    /// The database has lost acknowledged commits. No client is served until [`Entry::Resumed`]. The entry is written
+    /// by a server that knew the lost commits, and `clock` is the smallest restore clock that reissues no revision or
+    /// ID.
     Lost { clock: u64 },
-    /// What is left is made fit to go on from, with this clock.
+    /// Restores the surviving state with this clock, which ends all leases and skips revisions and IDs ahead.
     Restored { clock: u64 },
-    /// All are served again.
+    /// Recovery is complete, and clients are served again.
     Resumed,
 }
 
-/// Why a row cannot be read.
+/// The reason why a row of the journal cannot be decoded.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Unreadable {
-    /// A newer release wrote it.
+    /// The row was written by a newer release.
     Newer {
-        /// Its format.
+        /// The format version of the row.
         format: u8,
     },
-    /// It is not what was written.
+    /// The row is corrupt.
     Damaged {
-        /// What is wrong with it.
+        /// A description of the damage.
         why: String,
     },
 }
 
-/// The bytes of a row, with the format first.
+/// Encodes the body of a row, prefixed with the format version.
 pub(crate) fn encode(content: &impl Serialize) -> Vec<u8> {
-    postcard::to_extend(content, vec![FORMAT]).expect("plain data in memory can be written down")
+    postcard::to_extend(content, vec![FORMAT]).expect("encoding plain data into memory cannot fail")
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, Unreadable> {
@@ -55,7 +57,7 @@ pub(crate) fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, Unreadable> 
         Some((1..=FORMAT, content)) => {
             postcard::from_bytes(content).map_err(|error| Unreadable::Damaged { why: error.to_string() })
         }
-        Some((0, _)) | None => Err(Unreadable::Damaged { why: "it names no format".to_owned() }),
+        Some((0, _)) | None => Err(Unreadable::Damaged { why: "a row has no format version".to_owned() }),
         Some((format, _)) => Err(Unreadable::Newer { format: *format }),
     }
 }
@@ -65,8 +67,8 @@ impl fmt::Display for Unreadable {
         match self {
             Unreadable::Newer { format } => write!(
                 f,
-                "the journal is written in format {format} by a newer release of Tenure, and this one reads up to {FORMAT}; \
-                 start the newer release here, too"
+                "the journal was written in format {format} by a newer release of Tenure, but this release \
+                 only reads formats up to {FORMAT}; upgrade this server"
             ),
             Unreadable::Damaged { why } => {
                 write!(f, "the journal is damaged ({why}); restore its table from a backup of the database")

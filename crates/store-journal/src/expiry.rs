@@ -1,8 +1,8 @@
-//! When leases are over, as one server measures it: by its own steady clock, which is an argument.
+//! Decides when leases expire, as measured by one server's monotonic clock. The time is passed in as an argument.
 //!
-//! A renewal gives a lease's row a new tag. A server that has seen the same tag for the lease's whole time to live writes over the
-//! row that the lease is over, on the condition that it still has that tag. So a renewal that came before is never
-//! overlooked, and one that comes later finds the lease gone. Only then the end is proposed.
+//! Every renewal gives the lease's row a new tag. A server that has seen the same tag for a full TTL marks the row as
+//! expired, on the condition that the row still has that tag. An earlier renewal is therefore never missed, and a later
+//! one finds the lease expired. Only then is the revocation appended to the log.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -10,49 +10,50 @@ use serde::{Deserialize, Serialize};
 use tenure_store::{LeaseId, TimeoutScale};
 use tokio::time::Instant;
 
-/// Who began to open or to end a lease does not finish it after so long, so another does. Scaled with the RPC timeout.
+/// If a server starts to open or revoke a lease and does not finish within this time, another server finishes the job.
+/// Scaled with the RPC timeout.
 const LEFT_HALF_DONE: Duration = Duration::from_secs(1);
 
-/// What a lease's row says.
+/// The content of a lease's row.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Word {
-    /// It was renewed through this server.
+    /// The lease was last renewed through this server.
     Alive(ServerLease),
-    /// Its time was over. It cannot be renewed any more, and its end is being written into the log.
+    /// The lease has expired and can no longer be renewed. Its revocation is being appended to the log.
     Over,
 }
 
-/// A server of the cluster.
+/// A server of the cluster, as recorded in the rows of the leases that it renews.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct ServerLease {
-    /// Where others reach it.
+    /// The address at which other nodes reach the server.
     pub addr: String,
-    /// Its name, for people.
+    /// The server's name, for display.
     pub name: String,
 }
 
-/// A lease's row, as it was read.
+/// A lease's row as read from the database.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct LeaseRow {
     pub(crate) tag: u64,
-    /// None if only a newer release can read it.
+    /// The decoded content, or `None` if this release cannot read it.
     pub(crate) word: Option<Word>,
 }
 
-/// What should be done about a lease.
+/// An action that a lease needs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Due {
-    /// It has no row: the server that opened it did not come to that.
+    /// Create the lease's row, because the server that granted the lease did not get that far.
     Row(LeaseId),
-    /// Nobody has renewed it in time. It is over if its row still has this tag.
+    /// The lease was not renewed in time. Mark it as expired if its row still has this tag.
     Over(LeaseId, u64),
-    /// Its row says that it is over, and the log does not yet.
+    /// Append the revocation to the log, because so far only the row says that the lease has expired.
     End(LeaseId),
-    /// The lease has ended, its row is left.
+    /// Delete the leftover row of a lease that has been revoked.
     Remove(LeaseId, u64),
 }
 
-/// Since when the rows are as they are.
+/// Tracks how long each lease's row has been unchanged.
 #[derive(Debug, Default)]
 pub(crate) struct Expiry {
     seen: BTreeMap<LeaseId, (Option<u64>, Instant)>,
@@ -64,8 +65,8 @@ impl Expiry {
         Expiry { seen: BTreeMap::new(), scale }
     }
 
-    /// Judges the rows that were read at `now`, given the leases that there were at a later moment, and since when they
-    /// could be renewed.
+    /// Returns the actions that are due. `rows` were read at `now`, and `leases` are the leases in the state at some
+    /// later time. Time before `renewable`, when renewals may have been impossible, does not count towards a TTL.
     pub(crate) fn look(
         &mut self,
         now: Instant,
@@ -116,7 +117,7 @@ mod tests {
             Looks { expiry: Expiry::default(), now, renewable: now }
         }
 
-        /// Looks every 200 ms for so long, and gives what was due at last.
+        /// Polls every 200 ms for `ms` milliseconds, and returns the actions from the last poll.
         fn for_ms(&mut self, ms: u64, row: Option<(u64, Word)>) -> Vec<Due> {
             let rows = row.map(|(tag, word)| (LEASE, LeaseRow { tag, word: Some(word) })).into_iter().collect();
             let mut due = Vec::new();
@@ -137,7 +138,7 @@ mod tests {
         let mut looks = Looks::new();
         assert_eq!(looks.for_ms(5_000, Some((1, alive()))), []);
         assert_eq!(looks.for_ms(200, Some((1, alive()))), [Due::Over(LEASE, 1)]);
-        // Renewed at the last moment.
+        // The lease is renewed at the last moment.
         assert_eq!(looks.for_ms(5_000, Some((2, alive()))), []);
     }
 

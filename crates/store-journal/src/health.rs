@@ -1,4 +1,5 @@
-//! The health of the database as one server sees it: which requests fail, why, and since when leases could be renewed.
+//! Tracks the health of the database as one server sees it: which requests are failing, why, and since when lease
+//! renewals have been possible.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -13,19 +14,20 @@ const REPORT_AFTER: Duration = Duration::from_secs(2);
 /// The minimum interval between two log lines about errors that keep changing.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
-// The following three are defaults, and are scaled with the RPC timeout.
+// The next three constants are defaults. They are scaled with the RPC timeout.
 
-/// Renewals that are no further apart show that leases could be renewed all the time. A server renews its own once a second.
+/// If two successful renewals are at most this far apart, renewals count as possible for the whole time between them. A
+/// server renews its own lease once a second.
 const MAX_RENEWAL_GAP: Duration = Duration::from_millis(1_500);
 /// After this long without a renewal, the server tests whether one would succeed.
 const PROBE_AFTER: Duration = Duration::from_millis(1_100);
 /// A failure that has not recurred for this long is no longer reported.
 const FORGET_AFTER: Duration = Duration::from_secs(4);
 
-/// The health of the database, as far as a server knows.
+/// The health of the database, as seen by one server.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DatabaseHealth {
-    /// How long the last response took, or the last attempt of a request that is failing, if that is longer.
+    /// Latency of the last successful request, or of the last attempt of a failing request if that took longer.
     pub took: Duration,
     /// True if reads or writes have been failing for more than two seconds.
     pub silent: bool,
@@ -33,14 +35,15 @@ pub struct DatabaseHealth {
     pub error: Option<String>,
 }
 
-/// A database may serve reads while it rejects writes.
+/// Whether a request reads or writes. The two are tracked separately, because a database may serve reads while it
+/// rejects writes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Verb {
     Read,
     Write,
 }
 
-/// Requests of one kind tend to fail together.
+/// The category by which failures are tracked. Requests in the same category tend to fail together.
 pub(crate) type RequestKind = (Space, Verb);
 
 const RENEWAL: RequestKind = (Space::Lease, Verb::Write);
@@ -57,7 +60,8 @@ struct Streak {
 }
 
 impl Streak {
-    /// One attempt is never enough, however long its timeout is.
+    /// Whether the failures have lasted long enough to be reported. A single attempt never counts, however long its
+    /// timeout is.
     fn is_long(&self) -> bool {
         self.attempts > 1 && self.last - self.since > REPORT_AFTER
     }
@@ -68,9 +72,9 @@ pub(crate) struct Health {
     scale: TimeoutScale,
     took: Duration,
     failing: BTreeMap<RequestKind, Streak>,
-    /// The first and the last of the renewals that show that leases could be renewed in between.
+    /// The times of the first and last renewal in the current unbroken run of successful renewals.
     renewable: Option<(Instant, Instant)>,
-    /// The error that was last logged and when, until the recovery is logged.
+    /// The last error that was logged, and the time of that log line. Cleared when the recovery is logged.
     logged: Option<(String, Instant)>,
 }
 
@@ -101,7 +105,7 @@ impl Health {
         }
     }
 
-    /// Why requests of this kind fail, if the last one did.
+    /// Returns the error for this kind of request, if the last such request failed.
     pub(crate) fn error(&self, kind: RequestKind) -> Option<&Failed> {
         self.failing.get(&kind).map(|streak| &streak.error)
     }
@@ -132,12 +136,13 @@ impl Health {
             (Some(error), Some((logged, at))) if error == *logged || now - *at < LOG_INTERVAL => (),
             (Some(error), _) => {
                 warn!(
-                    "requests to the store's database fail: {error}; retrying, and the cluster cannot be changed meanwhile"
+                    "requests to the store's database are failing: {error}; retrying; the cluster cannot be \
+                     changed until they succeed"
                 );
                 self.logged = Some((error, now));
             }
             (None, Some(_)) => {
-                info!("requests to the store's database no longer fail");
+                info!("requests to the store's database are succeeding again");
                 self.logged = None;
             }
             (None, None) => (),
@@ -157,7 +162,8 @@ mod tests {
         Failed::NotSent("permission denied".to_owned())
     }
 
-    /// How a database is that answers looks five times a second, and renewals once a second, if at all.
+    /// Simulates `seconds` of five polls and one renewal per second. Polls always succeed, and a renewal succeeds if
+    /// `is_writing` is true for its second.
     fn after(seconds: u64, is_writing: impl Fn(u64) -> bool) -> (Instant, Health) {
         let (begin, mut health) = (Instant::now(), Health::default());
         for look in 0..=seconds * 5 {
@@ -180,7 +186,7 @@ mod tests {
         assert!(health.report(now).silent);
         let (begin, health) = after(10, |second| !(3..6).contains(&second));
         let now = begin + ms(10_000);
-        assert_eq!(health.renewable_since(now), begin + ms(6_000), "from the first renewal after it");
+        assert_eq!(health.renewable_since(now), begin + ms(6_000), "counted from the first renewal after the outage");
         assert!(!health.report(now).silent);
     }
 
@@ -201,7 +207,7 @@ mod tests {
             health.failed(RENEWAL, &failed, now, now);
             health.report(now).error
         };
-        let timeout = || Failed::NoAnswer("the database does not answer".to_owned());
+        let timeout = || Failed::NoAnswer("the database is not responding".to_owned());
         assert_eq!(error_after(0, timeout()), None, "a single failure is not reported");
         assert_eq!(error_after(3, denied()).as_deref(), Some("permission denied"));
         assert_eq!(error_after(4, timeout()).as_deref(), Some("permission denied"));

@@ -1,4 +1,4 @@
-//! The store as a server has it.
+//! The journal's implementation of the store, as used by a server.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -21,10 +21,11 @@ use crate::{
     shared::Shared,
 };
 
-/// So many calls may wait for the appender before callers wait to be let in.
+/// Maximum number of requests queued for the appender. Further callers wait for space in the queue.
 const WAITING: usize = 1024;
 
-/// A server's store. Clones share it; when the last one is dropped, its tasks end.
+/// A server's handle to the journal store. Clones share the same store, and its tasks stop when the last clone is
+/// dropped.
 #[derive(Clone)]
 pub struct Journal {
     pub(crate) shared: Arc<Shared>,
@@ -32,10 +33,11 @@ pub struct Journal {
 }
 
 impl Journal {
-    /// Opens the journal; the first server founds the cluster. It runs on the current runtime.
+    /// Opens the journal and spawns its tasks on the current runtime. The first server to open an empty journal
+    /// bootstraps the cluster.
     ///
     /// # Errors
-    /// The database did not answer, or only a newer release can read what is there.
+    /// Fails if the database does not respond, or if the journal can only be read by a newer release.
     pub async fn open(driver: Arc<dyn Driver>, settings: Settings) -> Result<Journal, OpenError> {
         let (asks, inbox) = mpsc::channel(WAITING);
         let shared = Arc::new(Shared::new(Database::new(driver, settings.scale), settings));
@@ -44,7 +46,7 @@ impl Journal {
             let before = shared.seen().replica.next();
             match appender.catch_up(appender.until(), None).await {
                 Ok(_) => break,
-                // A long journal takes longer than a call may.
+                // Reading a long journal can exceed the request timeout, so keep going as long as there is progress.
                 Err(Trouble::Failed(_)) if shared.seen().replica.next() > before => (),
                 Err(why) => return Err(OpenError(why.to_string())),
             }
@@ -55,76 +57,79 @@ impl Journal {
         Ok(Journal { shared, asks })
     }
 
-    /// The cluster's random id, drawn when it was founded. It changes if somebody puts another table in the place of this
-    /// one.
+    /// Watches the cluster ID, which is chosen at random at bootstrap. The ID changes if the table is replaced with
+    /// another one.
     pub fn cluster(&self) -> watch::Receiver<u128> {
         self.shared.seen().cluster.subscribe()
     }
 
-    /// This server.
+    /// Returns the name and address of this server.
     pub fn server(&self) -> ServerLease {
         ServerLease { addr: self.shared.settings.addr.clone(), name: self.shared.settings.name.clone() }
     }
 
-    /// All servers through which leases were renewed lately, and this one.
+    /// Returns this server and all servers through which leases were recently renewed.
     pub fn servers(&self) -> BTreeSet<ServerLease> {
         let mut servers = self.shared.renewed.servers().clone();
         servers.insert(self.server());
         servers
     }
 
-    /// Whether clients are served: not while the cluster comes over a loss.
+    /// Whether the store is serving clients. This is false while the cluster recovers from lost commits.
     pub fn is_open(&self) -> bool {
         self.shared.seen().open().is_ok()
     }
 
-    /// Everything that this server held before the database lost commits. It is returned once, after the journal has
-    /// reopened. A read from a lagging replica is not a loss, and a server that knew none of the lost commits returns nothing.
+    /// Returns the complete state that this server held before the database lost commits. The state is returned only
+    /// once, after the journal has reopened. Returns `None` if this server knew none of the lost commits. A read from a
+    /// lagging replica does not count as a loss.
     pub fn take_lost(&self) -> Option<Snapshot> {
         self.shared.seen().open().ok()?.lost.take()
     }
 
-    /// How the database is.
+    /// Returns the health of the database.
     pub fn pulse(&self) -> DatabaseHealth {
         self.shared.database.pulse()
     }
 
-    /// Another server has appended something: this one reads it at once, not only at its next look.
+    /// Makes this server read the journal now instead of at its next poll. Call this when another server has appended
+    /// an entry.
     pub fn nudge(&self) {
         self.shared.more.notify_one();
     }
 
-    /// How many entries are applied here, and a digest of the state: equal on all servers that have applied as many.
+    /// Returns the number of entries applied on this server and a digest of the state. Servers that have applied the
+    /// same number of entries have the same digest.
     pub fn position(&self) -> (u64, u64) {
         let replica = &self.shared.seen().replica;
         (replica.next(), replica.state.digest())
     }
 
-    /// The revision of this server's copy, whether it is served or not, and the number and tag of the last entry in it.
-    /// Hidden: tests of databases that go back tell one past from another by it.
+    /// Returns the revision of this server's copy of the state, and the number and tag of its last entry, even while
+    /// clients are not being served. Only for tests, which use it to tell histories apart after a database rollback.
     #[doc(hidden)]
     pub fn reached(&self) -> (Revision, Option<(u64, u64)>) {
         let replica = &self.shared.seen().replica;
         (replica.state.revision(), replica.last.map(|last| (last.at, last.tag)))
     }
 
-    /// Forgets the changes of the past on this server: a watch from before now begins with a list. Hidden: nobody needs
-    /// this but tests of what readers do when the history is short.
+    /// Discards this server's change history, so that a watch from an earlier revision starts with a full list. Only
+    /// for tests of how readers handle a short history.
     #[doc(hidden)]
     pub fn forget_history(&self) {
         self.shared.seen().replica.state.forget_history();
     }
 
     pub(crate) async fn submit(&self, command: Command) -> Result<Reply, Undone> {
-        let ending = |perhaps| Undone { perhaps, why: Trouble::not_now("this server is ending") };
+        let ending = |perhaps| Undone { perhaps, why: Trouble::not_now("this server is shutting down") };
         let (to, answer) = oneshot::channel();
         self.asks.send(Ask::Do(command, to)).await.map_err(|_| ending(false))?;
         answer.await.map_err(|_| ending(true))?
     }
 
-    /// Returns when all that was acknowledged before is applied here.
+    /// Waits until every previously acknowledged commit has been applied on this server.
     pub(crate) async fn sync(&self) -> Result<(), Unavailable> {
-        let ending = || Unavailable { why: "this server is ending".to_owned() };
+        let ending = || Unavailable { why: "this server is shutting down".to_owned() };
         let (to, answer) = oneshot::channel();
         self.asks.send(Ask::Sync(to)).await.map_err(|_| ending())?;
         answer.await.map_err(|_| ending())?

@@ -1,4 +1,4 @@
-//! Leases: each has a row of its own, so that a renewal writes nothing into the log.
+//! Grants and renews leases. Each lease has its own row, so that a renewal does not append to the log.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,12 +20,12 @@ use crate::{
     shared::draw,
 };
 
-/// What this server knows of the leases' rows without asking.
+/// This server's cached knowledge of the lease rows.
 #[derive(Default)]
 pub(crate) struct Renewed {
-    /// The tags that it wrote last.
+    /// The tag that this server last wrote to each lease's row.
     tags: Mutex<BTreeMap<LeaseId, u64>>,
-    /// Through whom leases were renewed, as of the last look.
+    /// The servers through which leases were renewed, as of the last poll.
     servers: Mutex<BTreeSet<ServerLease>>,
 }
 
@@ -47,19 +47,19 @@ fn said(row: &JournalRow) -> LeaseRow {
     LeaseRow { tag: row.tag, word: decode(&row.body).ok() }
 }
 
-/// The servers that the leases' rows name: those that were alive within a time to live.
+/// Returns the servers named in the lease rows, which are those that were alive within the last TTL.
 ///
 /// # Errors
-/// The database did not answer in time.
+/// Fails if the database does not respond in time.
 pub async fn servers(driver: Arc<dyn Driver>, scale: TimeoutScale) -> Result<BTreeSet<ServerLease>, Failed> {
     Ok(lease_tags(driver, scale).await?.into_keys().collect())
 }
 
-/// The servers that the leases' rows name, each with the tags of those rows. Every renewal gives a row a new tag, so a
-/// server is alive if it has a tag that it did not have at an earlier call.
+/// Returns the servers named in the lease rows, each with the tags of those rows. Every renewal gives a row a new tag,
+/// so a server is alive if it has a tag that it did not have in an earlier call.
 ///
 /// # Errors
-/// The database did not answer in time.
+/// Fails if the database does not respond in time.
 pub async fn lease_tags(
     driver: Arc<dyn Driver>,
     scale: TimeoutScale,
@@ -87,10 +87,13 @@ impl LeaseRow {
 impl Journal {
     pub(crate) async fn open_lease(&self, ttl: Duration) -> Result<LeaseId, Unavailable> {
         let reply = self.submit(Command::grant(ttl)).await?;
-        let lease = reply.granted().ok_or_else(|| Unavailable { why: "no lease came back".to_owned() })?;
-        // Without a row it lives longer, until somebody gives it one.
+        let lease = reply
+            .granted()
+            .ok_or_else(|| Unavailable { why: "the store's reply to a lease request contains no lease".to_owned() })?;
+        // A failure is harmless: the lease just lives longer, because its TTL only starts once some server creates the
+        // row.
         if let Err(failed) = self.mark_alive(lease, If::Absent).await {
-            debug!("{lease} has no row yet: {failed}");
+            debug!("cannot create the row for {lease}: {failed}; a later poll or renewal will create it");
         }
         Ok(lease)
     }
@@ -111,16 +114,19 @@ impl Journal {
             if self.mark_alive(lease, condition).await.map_err(unavailable)? {
                 break;
             }
-            // Renewed through another server, or over.
+            // The condition failed, so the lease was renewed through another server or has expired.
             if Instant::now() >= until {
-                return Err(Unavailable { why: format!("{lease} is renewed by several at once") });
+                return Err(Unavailable {
+                    why: format!("cannot renew {lease}: other servers are renewing it at the same time"),
+                });
             }
         }
-        // It may have been revoked; and a holder that is told "alive" is told of all that was acknowledged before, too.
+        // Check the log too, because the lease may have been revoked. A successful renewal must also return a revision
+        // that covers every previously acknowledged commit.
         Ok(self.is_alive(lease).await?.map_or(Renewal::Gone, |committed| Renewal::Alive { committed }))
     }
 
-    /// The revision of now, if there is that lease.
+    /// Returns the current revision if the lease exists.
     async fn is_alive(&self, lease: LeaseId) -> Result<Option<tenure_store::Revision>, Unavailable> {
         self.sync().await?;
         let seen = &mut *self.shared.seen();
@@ -128,7 +134,7 @@ impl Journal {
         Ok(state.ttl(lease).map(|_| state.revision()))
     }
 
-    /// Its time was over, but perhaps nobody has written that into the log.
+    /// Revokes an expired lease, unless its revocation is already in the log.
     async fn end(&self, lease: LeaseId) -> Result<Renewal, Unavailable> {
         if self.is_alive(lease).await?.is_some() {
             self.submit(Command::Revoke(lease)).await?;
@@ -136,7 +142,7 @@ impl Journal {
         Ok(Renewal::Gone)
     }
 
-    /// Writes a lease's row anew. Whether the condition held.
+    /// Writes the lease's row with a new tag. Returns whether the condition held.
     pub(crate) async fn mark_alive(&self, lease: LeaseId, condition: If) -> Result<bool, Failed> {
         let word = Word::Alive(self.server());
         let put = self.write(lease, &word, condition).await;
@@ -159,7 +165,7 @@ impl Journal {
     }
 }
 
-/// All rows of leases.
+/// Reads all lease rows.
 pub(crate) async fn rows(database: &Database, until: Instant) -> Result<BTreeMap<LeaseId, LeaseRow>, Failed> {
     let (mut rows, mut from) = (BTreeMap::new(), 0);
     loop {

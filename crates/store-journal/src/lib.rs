@@ -1,37 +1,42 @@
-//! The store without disks of its own: a journal of commands in a database that the user already runs.
+//! A store that needs no local disk: a journal of commands in a database that the user already runs.
 //!
-//! All servers are alike. Each applies the same commands in the same order to its copy of
-//! [`StoreState`](tenure_store::state::StoreState), and nobody leads: the database decides who is next.
+//! All servers are equal and there is no leader. Each applies the same commands in the same order to its own copy of
+//! [`StoreState`](tenure_store::state::StoreState). Conditional writes in the database determine that order.
 //!
-//! # The life of a commit
+//! # How a commit works
 //!
-//! 1. A server has one task that writes (`appender`). It puts all that waits as the next entry, on the condition that
-//!    there is none of that number *and that the one before it is the last that this server has applied*. So who slept
-//!    while others went on, and trimmed the log, cannot write where nobody reads any more.
-//! 2. If the condition held, nothing is missing here: the entry is applied, and all who wait are answered, readers too.
-//! 3. If not, or if there is no answer, it reads on from its last entry. Its own tag is there: done. Another's: it applies
-//!    that one and tries the next number. Nothing: it puts the same row there again.
-//! 4. After [`Settings::patience`] (two seconds by default) the answer is `Unavailable` if no attempt is left without an
-//!    answer, else `Unknown`.
+//! Each server has one task that writes (`appender`).
 //!
-//! What is too large for a row is said in several entries (`pieces`). Every 10,000 entries somebody saves a snapshot, and the log
-//! before the former one is trimmed (`snapshot`).
+//! - The appender writes all waiting commands as the next entry, on the condition that no entry has that number *and
+//!   that the preceding entry is the last one that this server applied*. A server that stalled while others advanced
+//!   and trimmed the log therefore cannot write at a position that is no longer read.
+//! - If the condition held, this server is up to date. It applies the entry and responds to all waiting callers,
+//!   including readers.
+//! - If the condition failed or there was no response, the appender reads the log from its last entry. If it finds its
+//!   own tag, the commit succeeded. If it finds another server's entry, it applies that entry and tries the next
+//!   number. If it finds nothing, it writes the same row again.
+//! - After [`Settings::request_timeout`] (two seconds by default) the commit fails. The result is `Unavailable` if
+//!   every attempt got a response, and `Unknown` otherwise.
 //!
-//! # A database that fails
+//! Commands that are too large for one row are split across several entries (`pieces`). Every 10,000 entries one server
+//! saves a snapshot and trims the log up to the previous snapshot (`snapshot`).
 //!
-//! Requests that keep failing are spaced out by one growing pause per server (`backoff`), and the database's own error is kept
+//! # Database failures
+//!
+//! Requests that keep failing share one exponential backoff per server (`backoff`). The database's own error is kept
 //! for callers, the log and the status report (`health`).
 //!
 //! # Leases
 //!
-//! Each has a row of its own, which a renewal writes anew (`leases`): at rest that is all that is written. Every server
-//! measures by its own steady clock when one is over (`expiry`). The rows also name the servers.
+//! Each lease has its own row, which every renewal overwrites (`leases`). An idle cluster writes nothing else. Every
+//! server uses its own monotonic clock to decide when a lease has expired (`expiry`). The lease rows also identify the
+//! servers.
 //!
-//! # A database that forgets
+//! # Lost commits
 //!
-//! Every read begins with the last entry that was applied. If it is not there, the database has gone back in time: nobody is
-//! served until no holder of a lease can count on what is forgotten, and then all go on from what is left, with revisions and
-//! leases above all that were ever given out (`recovery`).
+//! Every read of the log starts at the last applied entry. If that entry is missing, the database has been rolled back.
+//! No client is served until every lease holder has stopped relying on the lost commits. The cluster then continues
+//! from the surviving state, with revisions and lease IDs higher than any issued before (`recovery`).
 
 pub mod driver;
 pub mod dynamodb;

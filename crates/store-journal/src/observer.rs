@@ -1,4 +1,4 @@
-//! Ends the leases that nobody renews. Every server does this.
+//! Background tasks that run on every server: expiring leases and reporting progress to idle watches.
 
 use std::{collections::BTreeMap, sync::Weak, time::Duration};
 
@@ -18,18 +18,19 @@ use crate::{
     shared::Shared,
 };
 
-/// Not a lease, but the row by which a server through which nobody renews finds out whether anybody could.
+/// The number of the probe row, which is not a real lease. A server that is handling no renewals writes this row to
+/// find out whether renewals are possible.
 const PROBE: LeaseId = LeaseId(i64::MAX as u64);
 
-/// Ends the leases that nobody renews, for as long as somebody uses the store. Every server does this.
+/// Revokes leases that are not renewed in time. Runs on every server until the store is dropped.
 pub(crate) async fn observe(shared: Weak<Shared>, asks: mpsc::WeakSender<Ask>) {
     let Some(mut expiry) = shared.upgrade().map(|shared| Expiry::new(shared.settings.scale)) else { return };
     while let (Some(shared), Some(asks)) = (shared.upgrade(), asks.upgrade()) {
         let journal = Journal { shared, asks };
         let patience = journal.shared.settings.patience * 2;
-        // What fails is tried again at the next look.
+        // A failure is retried at the next poll.
         if let Ok(Err(why)) = timeout(patience, journal.look(&mut expiry)).await {
-            debug!("the leases could not be looked at: {why}");
+            debug!("cannot check for expired leases: {why}; retrying");
         }
         let pause = journal.shared.settings.look;
         drop(journal);
@@ -37,8 +38,8 @@ pub(crate) async fn observe(shared: Weak<Shared>, asks: mpsc::WeakSender<Ask>) {
     }
 }
 
-/// Reports the latest revision to idle watches. This has its own timer: if it waited for a slow database, readers would
-/// take their watches for stalled.
+/// Reports the latest revision to idle watches. This has its own timer, because if it waited for a slow database,
+/// readers would conclude that their watches had stalled.
 pub(crate) async fn report_progress(shared: Weak<Shared>) {
     while let Some(shared) = shared.upgrade() {
         shared.seen().hub.tick();
@@ -49,7 +50,7 @@ pub(crate) async fn report_progress(shared: Weak<Shared>) {
 }
 
 impl Journal {
-    /// Looks at all leases once.
+    /// Checks all leases once and carries out the actions that are due.
     async fn look(&self, expiry: &mut Expiry) -> Result<(), Unavailable> {
         let database = &self.shared.database;
         let mut rows = rows(database, Instant::now() + self.shared.settings.patience).await.map_err(unavailable)?;
@@ -76,8 +77,8 @@ impl Journal {
             Due::Row(lease) => self.mark_alive(lease, If::Absent).await.map(drop),
             Due::Over(lease, tag) => {
                 if self.write(lease, &Word::Over, If::Tagged(tag)).await?.0 {
-                    debug!("{lease} is over: nobody has renewed it in time");
-                    // If this fails, the row tells the next one who looks.
+                    debug!("{lease} expired because it was not renewed in time");
+                    // If this fails, the next server to poll sees the expired row and revokes the lease.
                     drop(self.submit(Command::Revoke(lease)).await);
                 }
                 Ok(())

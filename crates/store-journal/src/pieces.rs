@@ -1,4 +1,5 @@
-//! What is too large for one row, in pieces: commands go into several entries, snapshots into rows of their own.
+//! Splits data that is too large for one row. Commands are split across several log entries, and snapshots across
+//! several snapshot rows.
 
 use serde::{Deserialize, Serialize};
 use tenure_store::state::Command;
@@ -11,15 +12,16 @@ use crate::{
     shared::draw,
 };
 
-/// The bytes of a piece: of what DynamoDB takes at once, with room for the names.
+/// Size of one piece, in bytes. It fits in a DynamoDB item with room to spare for the attribute names.
 const PIECE: usize = 256 * 1024;
 
-/// Snapshots have at most so many pieces, as a power of two.
+/// Number of low bits of a row number that index the pieces of a snapshot. This limits the number of pieces.
 const SNAPSHOT_BITS: u32 = 16;
 
-/// The entries that make commands happen, of which only the last one does: one, if they fit into a row.
+/// Returns the entries for `commands`: the leading pieces, and the final entry at which the commands take effect. There
+/// are no pieces if the commands fit in one row.
 ///
-/// A database that goes back takes the later ones first, so pieces can never be missing below the last one.
+/// A database rollback loses later entries first, so the final entry never survives without its pieces.
 pub(crate) fn entries(commands: Vec<Command>) -> (Vec<Entry>, Entry) {
     let entry = Entry::Commands(commands);
     let bytes = encode(&entry);
@@ -31,33 +33,33 @@ pub(crate) fn entries(commands: Vec<Command>) -> (Vec<Entry>, Entry) {
     (pieces.collect(), Entry::Whole { of, length: bytes.len() })
 }
 
-/// The number of the first row of the snapshot that ends before an entry.
+/// Returns the number of the first row of the snapshot that covers all entries before `next`.
 pub(crate) fn of_snapshot(next: u64) -> u64 {
     next << SNAPSHOT_BITS
 }
 
-/// The first entry after the snapshot with that row.
+/// Returns the number of the first log entry after the snapshot that `row` belongs to.
 pub(crate) fn entry_after(row: u64) -> u64 {
     row >> SNAPSHOT_BITS
 }
 
-/// The least number of a later snapshot than the one with that row.
+/// Returns the lowest row number that can belong to a later snapshot than `row` does.
 pub(crate) fn after_snapshot(row: u64) -> u64 {
     of_snapshot(entry_after(row) + 1)
 }
 
-/// Whether that row says where a snapshot's pieces are.
+/// Whether `row` is the first row of a snapshot, which holds its manifest.
 pub(crate) fn is_head(row: u64) -> bool {
     row.trailing_zeros() >= SNAPSHOT_BITS
 }
 
-/// Where the pieces of a snapshot lie.
+/// The location of a snapshot's pieces.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct SnapshotManifest {
-    /// The number of the first one; the others follow it.
+    /// Row number of the first piece. The other pieces follow consecutively.
     first: u64,
     count: u64,
-    /// All of them have it.
+    /// The tag that all pieces share.
     tag: u64,
 }
 
@@ -66,7 +68,7 @@ impl SnapshotManifest {
         SnapshotManifest { first, count: bytes.len().div_ceil(PIECE) as u64, tag }
     }
 
-    /// Writes the pieces. False if another's are there.
+    /// Writes the pieces. Returns false if another server's pieces are already there.
     pub(crate) async fn write(
         self,
         bytes: &[u8],
@@ -82,7 +84,7 @@ impl SnapshotManifest {
         Ok(true)
     }
 
-    /// The bytes, if all of them are there.
+    /// Reads and joins the pieces. Returns `None` if any piece is missing.
     pub(crate) async fn read(
         self,
         database: &Database,

@@ -1,5 +1,5 @@
-//! PostgreSQL: one table, one statement for each verb. No transaction is left open, no statement is prepared by name, and
-//! nothing depends on a session, so a pooler may be in between.
+//! The journal driver for PostgreSQL: one table, and one statement per operation. It works through a connection pooler,
+//! because it leaves no transaction open, uses no named prepared statements and depends on no session state.
 
 mod connection;
 
@@ -18,40 +18,43 @@ use connection::{Reconnecting, told};
 
 pub use connection::{LoggedIn, Login};
 
-/// The table, unless another name is given.
+/// The default table name.
 pub const TABLE: &str = "tenure_journal";
-/// A page has at most so many rows and, about, bytes.
+/// Maximum number of rows in a page. A page is also limited to roughly `MAX_PAGE_BYTES`.
 const PAGE_ROWS: i64 = 512;
 const PAGE_BYTES: i64 = 512 * 1024;
-/// Looking for the table, or making it, may take so long. Scaled with the RPC timeout.
+/// Timeout for finding or creating the table. Scaled with the RPC timeout.
 const OPENING: Duration = Duration::from_secs(5);
-/// True, and makes a write count when it is durable, whatever this user's default is; stronger defaults stay.
+/// An SQL condition that is always true. As a side effect, it raises `synchronous_commit` to `on` for the transaction,
+/// so that a write is acknowledged only once it is durable. Stronger settings are left alone.
 const DURABLE: &str = "CASE WHEN current_setting('synchronous_commit') IN ('off', 'local', 'remote_write') \
-                       THEN set_config('synchronous_commit', 'on', true) ELSE '' END IS NOT NULL";
-/// Rows are removed in portions, because others wait behind them.
+    THEN set_config('synchronous_commit', 'on', true) ELSE '' END IS NOT NULL";
+/// Maximum number of rows that one trim statement deletes. It is small because other requests queue behind the
+/// statement.
 const TRIM_ROWS: i64 = 100;
 
-/// A table in PostgreSQL.
+/// A journal table in PostgreSQL.
 pub struct Postgres {
     login: Login,
     statements: Statements,
-    /// What waits for the disk does not hold up a renewal.
+    /// The connection for the log. It is separate so that an append that waits for the disk does not delay a lease
+    /// renewal.
     log: Reconnecting,
     rest: Reconnecting,
 }
 
-/// What makes the table, and what a program that may not make it needs.
+/// Returns the SQL that creates the table, with the `GRANT` that the servers need if they do not own it.
 pub fn schema(table: &str) -> String {
     let table = quoted(table);
     format!(
         "CREATE TABLE {table} (\n    space smallint, at bigint, tag bigint NOT NULL, body bytea NOT NULL,\n    \
          PRIMARY KEY (space, at)\n);\nALTER TABLE {table} ALTER body SET STORAGE EXTERNAL;\n\
-         -- For whoever the servers log in as, if that is not the table's owner:\n\
+         -- If the role that the servers log in as does not own the table, also run:\n\
          -- GRANT SELECT, INSERT, UPDATE, DELETE ON {table} TO role;\n"
     )
 }
 
-/// A name, with its schema if that is given, as PostgreSQL reads it.
+/// Quotes a table name, optionally schema-qualified, as an SQL identifier.
 fn quoted(table: &str) -> String {
     let part = |name: &str| format!("\"{}\"", name.replace('"', "\"\""));
     table.splitn(2, '.').map(part).collect::<Vec<_>>().join(".")
@@ -79,8 +82,8 @@ impl Statements {
                  WHERE before < {PAGE_BYTES} ORDER BY at"
             ),
             put_absent: format!("{insert} SELECT $1, $2, $3, $4 WHERE {DURABLE} ON CONFLICT DO NOTHING"),
-            // The lock waits for a trim that is removing both rows. Else the one before would still be seen, and the place
-            // would be free.
+            // `FOR KEY SHARE` waits for a concurrent trim that is deleting both rows. Without it, the statement could
+            // still see the preceding row while finding its own position free.
             put_after: format!(
                 "{insert} SELECT $1, $2, $3, $4 WHERE {DURABLE} AND EXISTS \
                  (SELECT FROM {t} WHERE space = $1 AND at = $2 - 1 AND tag = $5 FOR KEY SHARE) ON CONFLICT DO NOTHING"
@@ -97,7 +100,7 @@ impl Statements {
     }
 }
 
-/// The bits of a number, since PostgreSQL has no unsigned ones.
+/// Reinterprets a `u64` as an `i64`, because PostgreSQL has no unsigned integers.
 fn signed(n: u64) -> i64 {
     n.cast_signed()
 }
@@ -105,10 +108,10 @@ fn signed(n: u64) -> i64 {
 type Param<'a> = (&'a (dyn ToSql + Sync), Type);
 
 impl Postgres {
-    /// Finds the table, or makes it.
+    /// Opens the table, creating it if it does not exist.
     ///
     /// # Errors
-    /// Nobody can log in, or the table is not there and may not be made; with the remedy.
+    /// Fails if the login fails, or if the table is missing and cannot be created. The message includes the remedy.
     pub async fn open(login: Login, table: &str, scale: TimeoutScale) -> Result<Postgres, Unopened> {
         let postgres = Postgres {
             login,
@@ -119,13 +122,13 @@ impl Postgres {
         let opening = scale.apply(OPENING);
         match timeout(opening, postgres.find(table)).await {
             Ok(found) => found.map(|()| postgres),
-            Err(_) => Err(Unopened::Away(format!("the database did not answer within {opening:?}"))),
+            Err(_) => Err(Unopened::Away(format!("the database did not respond within {opening:?}"))),
         }
     }
 
     async fn find(&self, table: &str) -> Result<(), Unopened> {
         let session = self.log.session(&self.login).await.map_err(Unopened::Away)?;
-        // The right to make tables is asked for even if the table is there, so it is looked for first.
+        // Check for the table first, because `CREATE TABLE` requires the privilege even if the table already exists.
         let Err(missing) = session.run(&self.statements.look).await else { return Ok(()) };
         let Some(refused) = missing.as_db_error() else { return Err(Unopened::Away(told(&missing))) };
         let name = if table == TABLE { String::new() } else { format!(" --table {table}") };
@@ -133,20 +136,21 @@ impl Postgres {
         if *refused.code() == SqlState::INSUFFICIENT_PRIVILEGE {
             let why = told(&missing);
             return Err(Unopened::Unusable(format!(
-                "{why}; the rights that the servers need are in what `{by_hand}` prints"
+                "{why}; run `{by_hand}` to see the privileges that the servers need"
             )));
         }
         if *refused.code() != SqlState::UNDEFINED_TABLE {
             return Err(Unopened::Unusable(told(&missing)));
         }
         let made = session.run(&schema(table)).await;
-        // Another server may have made it at the same moment.
+        // Another server may have created the table at the same time.
         if session.run(&self.statements.look).await.is_ok() {
             return Ok(());
         }
         let why = told(&made.err().unwrap_or(missing));
         Err(Unopened::Unusable(format!(
-            "there is no table {table}, and it could not be made: {why}; what `{by_hand}` prints makes it"
+            "the table {table} does not exist and could not be created: {why}; run `{by_hand}` to print the \
+             SQL that creates it"
         )))
     }
 
@@ -157,7 +161,7 @@ impl Postgres {
         }
     }
 
-    /// Runs a statement; gives how many rows it wrote.
+    /// Runs a statement and returns the number of rows affected.
     async fn execute(&self, space: Space, statement: &str, params: &[Param<'_>]) -> Result<u64, Failed> {
         let session = self.line(space).session(&self.login).await.map_err(Failed::NotSent)?;
         session.answer(|client| client.execute_typed(statement, params)).await
@@ -208,7 +212,7 @@ impl Driver for Postgres {
         Box::pin(async move {
             let (number, below) = (space as i16, signed(below));
             let params: [Param<'_>; 2] = [(&number, Type::INT2), (&below, Type::INT8)];
-            // On the line of the leases, whatever is trimmed: commits do not wait.
+            // Always trim on the lease connection, whatever the space, so that commits do not have to wait.
             while self.execute(Space::Lease, &self.statements.trim, &params).await? > 0 {}
             Ok(())
         })

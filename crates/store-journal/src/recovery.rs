@@ -1,8 +1,9 @@
-//! How the cluster goes on when the database has forgotten acknowledged commits.
+//! Recovery after the database has lost acknowledged commits.
 //!
-//! A server that knew one says so in the journal ([`Entry::Lost`]): from then on no server serves anybody. When no holder of a
-//! lease can count on a forgotten answer any more, one server makes what is left fit to go on from ([`Entry::Restored`] and
-//! the commits after it), and lets all serve again ([`Entry::Resumed`]). If it does not come to an end, another begins anew.
+//! A server that knew a lost commit appends [`Entry::Lost`], and from then on no server serves clients. Once no lease
+//! holder can still be relying on a lost response, one server restores the surviving state ([`Entry::Restored`] and the
+//! commits after it) and then reopens the store ([`Entry::Resumed`]). If that server does not finish, another one
+//! starts the restore again.
 
 use std::time::Duration;
 
@@ -17,19 +18,21 @@ use crate::{
     replica::Mark,
 };
 
-/// Who has not seen the journal for so long does not know whether others went on, and were served, meanwhile.
+/// A server that has not read the journal for this long cannot know whether other servers resumed and served clients in
+/// the meantime.
 pub(crate) const UNSEEN: Duration = Duration::from_millis(1_500);
 
-/// While nobody is served.
+/// The waiting period before a restore, during which no client is served.
 pub(crate) struct Pause {
-    /// Since when, by this server's clock, nothing has been added to the journal.
+    /// The time, on this server's clock, since which nothing has been appended to the journal.
     pub(crate) since: Instant,
-    /// The journal's last entry. Its number alone may be that of another one, from before a further loss.
+    /// The last entry of the journal, including its tag. After a second loss, a different entry could have the same
+    /// number.
     last: Option<Mark>,
 }
 
 impl Appender {
-    /// Does what is due now, if something is lost.
+    /// Performs the next step of recovery, if commits have been lost.
     pub(crate) async fn go_on_after_a_loss(&mut self) -> Result<(), Unreadable> {
         let (missing, suspended, last) = {
             let seen = &mut *self.shared.seen();
@@ -37,9 +40,10 @@ impl Appender {
             (seen.missing, seen.replica.suspended, seen.replica.last)
         };
         if let Some(missing) = missing.filter(|missing| suspended < Some(missing.clock)) {
-            // Its silence has not begun, whatever went before.
+            // The waiting period for this loss has not started yet, so time spent waiting for an earlier loss does not
+            // count.
             self.pause = None;
-            // Where a read went to a replica that lags, this is not the end of the log, and nothing is written.
+            // If the read merely went to a lagging replica, this position is already taken and nothing is written.
             self.put_once(Entry::Lost { clock: missing.clock }).await;
             return Ok(());
         }
@@ -50,32 +54,37 @@ impl Appender {
         let silence = self.shared.seen().replica.state.silence(self.shared.settings.recovery.silence);
         let pause = self.pause.get_or_insert_with(|| {
             error!(
-                "the database has forgotten acknowledged commits; the cluster goes on with what is left in {silence:?}"
+                "the database has lost acknowledged commits; the cluster will resume from the remaining data \
+                 in {silence:?}"
             );
             Pause { since: Instant::now(), last }
         });
         if pause.last != last {
-            // Somebody is at it.
+            // Another server is working on the recovery, so restart the waiting period.
             *pause = Pause { since: Instant::now(), last };
         }
         if pause.since.elapsed() < silence || self.looked.elapsed() > self.max_unseen() {
             return Ok(());
         }
         match self.restore(clock).await {
-            Ok(true) => warn!("the cluster goes on with what the database has not forgotten"),
+            Ok(true) => {
+                warn!("recovered from lost commits; the cluster has resumed from the data that the database still has")
+            }
             Ok(false) => (),
-            Err(Trouble::Failed(failed)) => debug!("the cluster cannot go on yet: {failed}"),
+            Err(Trouble::Failed(failed)) => debug!("cannot recover from lost commits yet: {failed}; retrying"),
             Err(Trouble::Unreadable(unreadable)) => return Err(unreadable),
         }
         Ok(())
     }
 
-    /// [`UNSEEN`], scaled with the RPC timeout: otherwise a recovery could never finish on a slow database.
+    /// Returns [`MAX_VIEW_AGE`] scaled with the RPC timeout. Without scaling, a recovery could never finish on a slow
+    /// database.
     pub(crate) fn max_unseen(&self) -> Duration {
         self.shared.settings.scale.apply(UNSEEN)
     }
 
-    /// Whether this server has brought it to an end, and no other got in between.
+    /// Restores the surviving state and reopens the store. Returns whether this server finished without another
+    /// server's entry getting in between.
     async fn restore(&mut self, least: u64) -> Result<bool, Trouble> {
         let recovery = self.shared.settings.recovery;
         let clock = least.max((recovery.clock)());
@@ -95,8 +104,9 @@ impl Appender {
         self.say(Entry::Resumed).await
     }
 
-    /// Puts an entry right after the last one that this server knows. False if another one is there or behind it, or if
-    /// it took so long that others may have gone on: then the silence begins anew.
+    /// Appends an entry directly after the last one that this server knows. Returns false if another entry is at or
+    /// after that position, or if the write took so long that other servers may have resumed. The waiting period then
+    /// starts again.
     async fn say(&mut self, entry: Entry) -> Result<bool, Trouble> {
         let until = self.until();
         let (began, at) = (Instant::now(), self.shared.seen().replica.next());

@@ -1,4 +1,4 @@
-//! A server's copy of the state, and which entry of the log it has come to. It waits for nothing.
+//! A server's copy of the state and its position in the log. This module does no I/O.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -7,56 +7,60 @@ use tenure_store::state::{Command, Reply, StoreState};
 
 use crate::entry::{Entry, decode};
 
-/// So many entries are known by their tags. A replica of the database may lag by fewer.
+/// Number of recent entries whose tags are remembered. A database replica may lag by fewer entries than this.
 const RECENT: usize = 1_000;
-/// After so many entries, a server that wrote pieces and not the rest does not come back.
+/// Number of entries after which an incomplete set of pieces is discarded, because its writer is not going to finish.
 const LEFT_OVER: u64 = 10_000;
 
-/// An entry's place in the log, and what tells it from any other that was ever there.
+/// Identifies an entry by its position in the log and its tag. The tag distinguishes it from any other entry that was
+/// ever at that position.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Mark {
     pub(crate) at: u64,
     pub(crate) tag: u64,
 }
 
-/// The state after an entry.
+/// The state of the store after applying the log up to some entry.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Replica {
     pub(crate) cluster: u128,
-    /// The last entry that is applied; none before the first.
+    /// The last applied entry, or `None` if no entry has been applied.
     pub(crate) last: Option<Mark>,
-    /// While what was lost is being made good: the least clock to go on with. Nobody is served.
+    /// Set during recovery from lost commits, to the smallest clock that the restore may use. No client is served while
+    /// this is set.
     pub(crate) suspended: Option<u64>,
-    /// The tags of the last entries, the newest at the end.
+    /// The tags of the most recent entries, oldest first.
     recent: VecDeque<u64>,
-    /// Of commands that are too large for a row: where they began, and what has come so far.
+    /// Incomplete commands that were split into pieces, by ID: the position of the first piece and the bytes received
+    /// so far.
     pieces: BTreeMap<u64, (u64, Vec<u8>)>,
     pub(crate) state: StoreState,
 }
 
-/// How rows of the log go on from what a replica has.
+/// How the rows read from the log relate to a replica's last applied entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Continuation {
-    /// They begin with the last entry that is applied here.
+    /// The rows start with the last applied entry.
     Follows,
-    /// That entry is gone, and later ones are there: others have gone on without this server, and trimmed the log.
+    /// The last applied entry is gone but later entries exist. Other servers have advanced and trimmed the log.
     Trimmed,
-    /// That entry is not there, though nothing after it can have been trimmed.
+    /// The last applied entry is missing, and trimming cannot explain that.
     Lost,
 }
 
 impl Replica {
-    /// The number of the next entry.
+    /// Returns the number of the next entry.
     pub(crate) fn next(&self) -> u64 {
         self.last.map_or(0, |last| last.at + 1)
     }
 
-    /// From where to read on: from the last entry, to see that it is still there.
+    /// Returns the position to read from. This is the last applied entry, so that the read verifies that the entry
+    /// still exists.
     pub(crate) fn resume_from(&self) -> u64 {
         self.last.map_or(0, |last| last.at)
     }
 
-    /// Judges rows that were read [from there](Replica::resume_from) by the first of them.
+    /// Classifies rows read from [`Replica::resume_from`], given the first of them.
     pub(crate) fn sequel(&self, first: Option<Mark>) -> Continuation {
         match (self.last, first) {
             (None, None) => Continuation::Follows,
@@ -68,9 +72,9 @@ impl Replica {
         }
     }
 
-    /// Applies the next entry. The replies are those to its commands.
+    /// Applies the next entry and returns the replies to its commands.
     pub(crate) fn apply(&mut self, mark: Mark, entry: Entry) -> Vec<Reply> {
-        debug_assert_eq!(mark.at, self.next(), "the log has no gap");
+        debug_assert_eq!(mark.at, self.next(), "log entries must be applied without gaps");
         self.last = Some(mark);
         self.recent.push_back(mark.tag);
         if self.recent.len() > RECENT {
@@ -87,7 +91,7 @@ impl Replica {
             }
             Entry::Whole { of, length } => {
                 let whole = self.pieces.remove(&of).filter(|(_, bytes)| bytes.len() == length);
-                // What cannot be put together happens nowhere.
+                // If the pieces cannot be reassembled, every server skips these commands.
                 if let Some(Ok(Entry::Commands(commands))) = whole.map(|(_, bytes)| decode(&bytes)) {
                     return commands.into_iter().map(|command| self.state.apply(command)).collect();
                 }
@@ -99,19 +103,20 @@ impl Replica {
         Vec::new()
     }
 
-    /// Whether this entry is among the last ones that were applied.
+    /// Whether `mark` is one of the recently applied entries.
     pub(crate) fn has(&self, mark: Mark) -> bool {
         let back = self.next().checked_sub(mark.at + 1).and_then(|since| usize::try_from(since).ok());
         back.and_then(|back| self.recent.iter().rev().nth(back)) == Some(&mark.tag)
     }
 
-    /// Whether all that was given out by the server that asks for this least clock is behind this history.
+    /// Whether this history has moved past every revision and ID issued by the server that requires `clock` as the
+    /// smallest restore clock.
     pub(crate) fn is_beyond(&self, clock: u64) -> bool {
         self.state.least_clock() > clock
     }
 }
 
-/// The size of a command in an entry, about.
+/// Returns the approximate encoded size of a command, in bytes.
 pub(crate) fn weight(command: &Command) -> usize {
     const NUMBERS: usize = 64;
     match command {

@@ -1,4 +1,4 @@
-//! How a server treats the journal.
+//! Settings of the journal store.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -6,56 +6,57 @@ use tenure_store::{PROGRESS_INTERVAL, Snapshot, TimeoutScale, Txn};
 
 use crate::entry::Unreadable;
 
-/// The part of [`PROGRESS_INTERVAL`] that is left for a timer that fires late.
+/// The part of [`PROGRESS_INTERVAL`] that is reserved for a timer firing late.
 const TIMER_ALLOWANCE: Duration = Duration::from_millis(50);
-/// The default of [`Settings::patience`].
+/// The default for [`Settings::request_timeout`].
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How a server treats the journal.
+/// The journal settings of one server.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Its name, for people.
+    /// The server's name, for display.
     pub name: String,
-    /// Where others reach it.
+    /// The address at which other nodes reach the server.
     pub addr: String,
-    /// So long a call is offered to a database that does not answer.
+    /// How long a request is retried while the database does not respond.
     pub patience: Duration,
     /// Lengthens the intervals that assume a fast database. Set it with [`Settings::scaled`].
     pub scale: TimeoutScale,
-    /// The pause between two polls for other servers' writes and for expired leases. Idle watches receive the latest
-    /// revision at the same interval. Default 200 ms.
+    /// The interval between polls for other servers' writes and for expired leases. Idle watches receive the latest
+    /// revision at the same interval. The default is 200 ms.
     pub look: Duration,
-    /// A snapshot is taken every so many entries.
+    /// The number of entries between two snapshots.
     pub snapshot_every: u64,
-    /// What to do when the database has forgotten something.
+    /// How to recover if the database loses commits.
     pub recovery: Recovery,
-    /// What is told and called.
+    /// Callbacks for events in the journal.
     pub hooks: Hooks,
 }
 
-/// How to go on when the database has forgotten acknowledged commits: after a failover to a replica that lagged, or from
-/// a backup.
+/// Settings for recovery after the database has lost acknowledged commits, which happens after a failover to a lagging
+/// replica or a restore from a backup.
 #[derive(Clone, Copy, Debug)]
 pub struct Recovery {
-    /// So long nobody is served, until no holder of a lease counts on a forgotten answer any more.
+    /// How long to stop serving clients, so that no lease holder still relies on a lost response afterwards.
     pub silence: Duration,
-    /// The wall clock, in Unix seconds: what is given out then is above all that was before.
+    /// Returns the wall-clock time in Unix seconds. It is used to make new revisions and IDs higher than all earlier
+    /// ones.
     pub clock: fn() -> u64,
-    /// The commits that come before all others, told from all that is left, and the clock.
+    /// Returns the transactions to commit before the store reopens, given the surviving state and the restore clock.
     pub begin: fn(&Snapshot, u64) -> Result<Vec<Txn>, String>,
 }
 
-/// What a server calls; each must return at once.
+/// Callbacks for events in the journal. They must not block.
 #[derive(Clone)]
 pub struct Hooks {
-    /// There is more in the journal: others may want to look.
+    /// Called after this server has appended an entry, so that other servers can be prompted to poll.
     pub appended: Arc<dyn Fn() + Send + Sync>,
-    /// This release cannot read the journal. The store answers nothing more, and the process should end.
+    /// Called if this release cannot read the journal. The store serves no more requests, and the process should exit.
     pub unreadable: Arc<dyn Fn(Unreadable) + Send + Sync>,
 }
 
 impl Settings {
-    /// The defaults, for a server of that name and address.
+    /// Returns the default settings for a server with the given name and address.
     pub fn new(name: impl Into<String>, addr: impl Into<String>, recovery: Recovery) -> Settings {
         Settings {
             name: name.into(),
@@ -69,14 +70,14 @@ impl Settings {
         }
     }
 
-    /// These settings with all timeouts following `scale`.
+    /// Scales all timeouts by `scale`.
     pub fn scaled(self, scale: TimeoutScale) -> Settings {
         Settings { patience: scale.apply(REQUEST_TIMEOUT), scale, ..self }
     }
 }
 
 impl Default for Hooks {
-    /// Tells nobody.
+    /// Returns hooks that do nothing except log an unreadable journal.
     fn default() -> Hooks {
         Hooks { appended: Arc::new(|| ()), unreadable: Arc::new(|why| tracing::error!("{why}")) }
     }

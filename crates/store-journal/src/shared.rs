@@ -1,4 +1,4 @@
-//! What the tasks of one server share.
+//! State shared by the journal's tasks on one server.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -17,40 +17,42 @@ use crate::{
 pub(crate) struct Shared {
     pub(crate) database: Database,
     pub(crate) settings: Settings,
-    /// Wakes the appender: others have appended.
+    /// Wakes the appender when another server has appended an entry.
     pub(crate) more: Notify,
     pub(crate) renewed: Renewed,
     seen: Mutex<AppliedState>,
 }
 
-/// The state as this server knows it, and those who watch it.
+/// This server's copy of the state, and the watches on it.
 #[derive(Default)]
 pub(crate) struct AppliedState {
     pub(crate) replica: Replica,
     pub(crate) hub: WatchHub,
-    /// Until it turns up again or is made good, nobody is served.
+    /// Entries that this server applied but the database no longer returns. No client is served until they reappear or
+    /// recovery completes.
     pub(crate) missing: Option<Missing>,
-    /// The state as of `missing`, until it is known whether that was a loss or a lagging read.
+    /// The state at the time the entries went missing. It is kept until we know whether that was a real loss or a
+    /// lagging read.
     before_missing: Option<Snapshot>,
     /// The state before a confirmed loss, until the application takes it.
     pub(crate) lost: Option<Snapshot>,
-    /// The replica's, for those who wait for another one.
+    /// Publishes the replica's cluster ID to tasks that wait for it to change.
     pub(crate) cluster: watch::Sender<u128>,
 }
 
-/// What this server knew, and the database does not show.
+/// Describes entries that this server applied but the database no longer returns.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Missing {
-    /// The last entry of it.
+    /// The last of the missing entries.
     pub(crate) last: Mark,
-    /// Nothing of it is given out twice from this clock on.
+    /// The smallest restore clock that reissues no revision or ID from the missing entries.
     pub(crate) clock: u64,
     pub(crate) cluster: u128,
 }
 
-/// Numbers that nobody else draws.
+/// Returns a random number, for use as a unique tag or ID.
 pub(crate) fn draw() -> u64 {
-    getrandom::u64().expect("the operating system gives random numbers")
+    getrandom::u64().expect("the operating system provides random numbers")
 }
 
 impl Shared {
@@ -64,18 +66,19 @@ impl Shared {
 }
 
 impl AppliedState {
-    /// Itself, if clients may be served.
+    /// Returns `self` if clients may be served, or an error during recovery from lost commits.
     pub(crate) fn open(&mut self) -> Result<&mut AppliedState, Unavailable> {
         match self.unsettled().is_some() || self.replica.suspended.is_some() {
             false => Ok(self),
             true => Err(Unavailable {
-                why: "the database has forgotten acknowledged commits; the cluster goes on when nobody counts on them any more"
+                why: "the database has lost acknowledged commits; the cluster will resume once no node can still \
+                    be relying on them"
                     .to_owned(),
             }),
         }
     }
 
-    /// What is missing, unless this history is beyond it by now.
+    /// Returns the missing entries, unless the history has already moved past them.
     pub(crate) fn unsettled(&self) -> Option<Missing> {
         self.missing.filter(|missing| !self.replica.is_beyond(missing.clock))
     }
@@ -83,7 +86,7 @@ impl AppliedState {
     pub(crate) fn apply(&mut self, mark: Mark, entry: Entry) -> Vec<Reply> {
         let again = matches!(entry, Entry::Restored { .. });
         let replies = self.replica.apply(mark, entry);
-        // It was no loss, but a read of a replica that lags.
+        // If the missing entry reappears, nothing was lost. The earlier read went to a lagging replica.
         self.missing = self.missing.filter(|missing| missing.last != mark);
         if again {
             self.hub.cut();
@@ -93,7 +96,7 @@ impl AppliedState {
         replies
     }
 
-    /// Goes on from another state.
+    /// Replaces the replica, and interrupts all open watches.
     pub(crate) fn replace(&mut self, replica: Replica) {
         self.hub.cut();
         self.replica = replica;
@@ -102,7 +105,7 @@ impl AppliedState {
         self.confirm_loss();
     }
 
-    /// A loss is confirmed when the history moves beyond the missing entry without containing it.
+    /// Confirms a loss once the history has moved past the missing entry without containing it.
     fn confirm_loss(&mut self) {
         if self.unsettled().is_none() {
             let confirmed = self.before_missing.take().filter(|_| self.missing.is_some());
@@ -111,18 +114,20 @@ impl AppliedState {
         }
     }
 
-    /// Where nothing is left of one, there is none until it is founded anew.
+    /// Publishes the cluster ID if it has changed. An empty journal has no ID, so nothing is published until the
+    /// cluster is bootstrapped again.
     fn tell_cluster(&self) {
         let known = self.replica.cluster;
         self.cluster.send_if_modified(|told| known != 0 && std::mem::replace(told, known) != known);
     }
 
-    /// Goes back to what the database still has.
+    /// Rolls back to `surviving`, the state that the database still has, and records the missing entries.
     pub(crate) fn lose(&mut self, left: Replica) {
         let Some(last) = self.replica.last else { return };
         warn!(
             entry = last.at,
-            "the database does not show the last entry of the journal: it has forgotten it, or a read went to a replica that lags"
+            "the last applied journal entry is missing from the database; either the database lost it or a \
+             read went to a lagging replica"
         );
         let known = Missing { last, clock: self.replica.state.least_clock(), cluster: self.replica.cluster };
         let most = |missing: &Missing| (missing.clock, missing.last.at);

@@ -1,4 +1,5 @@
-//! Snapshots: so that a start need not read all that ever happened, and the log can be trimmed.
+//! Snapshots of the state. They let a server start without replaying the entire history, and allow the log to be
+//! trimmed.
 
 use std::sync::Arc;
 
@@ -14,32 +15,34 @@ use crate::{
     shared::{Shared, draw},
 };
 
-/// Saves a state that every server has at the same entry. The first server does it for all. The log is kept from the former
-/// snapshot on, for those who have just read that one.
+/// Saves a snapshot and trims the log. Every server calls this at the same entry with the same state, and only the
+/// first one writes it. The log is kept from the previous snapshot onwards, for servers that have just loaded that
+/// snapshot.
 pub(crate) async fn save(shared: Arc<Shared>, mut replica: Replica) {
-    // Readers of a snapshot begin with a list anyway.
+    // The history is not needed, because watches start with a full list after a snapshot is loaded.
     replica.state.forget_history();
     match write(&shared, &replica).await {
-        Ok(true) => debug!(entry = replica.next(), "a snapshot is saved"),
-        // Another has done it; or the database has gone back meanwhile, and its log may end before what would be trimmed.
+        Ok(true) => debug!(entry = replica.next(), "saved a snapshot of the journal"),
+        // Either another server saved the snapshot, or the database was rolled back in the meantime. After a rollback
+        // the log may end before the trim position, so do not trim.
         Ok(false) => return,
-        Err(failed) => return debug!("no snapshot is saved this time: {failed}"),
+        Err(failed) => return debug!("cannot save a snapshot of the journal: {failed}; skipping this snapshot"),
     }
     let every = shared.settings.snapshot_every;
     let former = replica.next().saturating_sub(every);
     let trims = [
-        // By its last entry one knows that the former snapshot is of this log.
+        // Keep the last entry of the previous snapshot, which proves that the snapshot belongs to this log.
         (Space::Log, former.saturating_sub(1)),
         (Space::Snapshot, pieces::of_snapshot(former)),
     ];
     for (space, below) in trims {
         if let Err(failed) = shared.database.trim(space, below).await {
-            return warn!("the journal is not trimmed now, but with the next snapshot: {failed}");
+            return warn!("cannot trim the journal: {failed}; retrying after the next snapshot");
         }
     }
 }
 
-/// Whether it was written, and not by another server.
+/// Writes a snapshot. Returns whether this server wrote all of it and it still matches the log.
 async fn write(shared: &Shared, replica: &Replica) -> Result<bool, Failed> {
     let until = || Instant::now() + shared.settings.patience;
     let (at, tag) = (pieces::of_snapshot(replica.next()), draw());
@@ -55,15 +58,16 @@ async fn write(shared: &Shared, replica: &Replica) -> Result<bool, Failed> {
         && is_of_this_log(shared, replica).await?)
 }
 
-/// Whether the log has the last entry of a state: it is kept from the former snapshot on.
+/// Whether the log contains the last entry of `replica`. This check works because the log is kept from the previous
+/// snapshot onwards.
 async fn is_of_this_log(shared: &Shared, replica: &Replica) -> Result<bool, Failed> {
     let Some(last) = replica.last else { return Ok(false) };
     let page = shared.database.read(Space::Log, last.at, Instant::now() + shared.settings.patience).await?;
     Ok(page.rows.first().is_some_and(|row| (row.at, row.tag) == (last.at, last.tag)))
 }
 
-/// The newest snapshot that is whole, of those that end before an entry. One of a time that the database has forgotten may
-/// have come late.
+/// Loads the newest complete snapshot that ends before the entry `before`. Skips snapshots that do not match the log,
+/// since a delayed write can store a snapshot of history that the database has lost.
 pub(crate) async fn newest(shared: &Shared, before: u64) -> Result<Option<Replica>, Trouble> {
     let until = || Instant::now() + shared.settings.patience;
     let (mut heads, mut from) = (Vec::new(), 0);

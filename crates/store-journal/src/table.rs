@@ -1,4 +1,4 @@
-//! The table in memory: what each verb of a [`Driver`] means, in one place. Tests and the simulator stand on it.
+//! An in-memory journal table. It is the reference implementation of [`Driver`], used by tests and the simulator.
 
 use std::{
     collections::BTreeMap,
@@ -9,10 +9,10 @@ use futures_util::future::{BoxFuture, ready};
 
 use crate::driver::{BODY_MAX, Driver, Failed, If, JournalRow, Page, Space};
 
-/// So many rows go into one page: few, so that tests meet more than one.
+/// Maximum number of rows in a page. It is small so that tests exercise paging.
 const PAGE: usize = 100;
 
-/// All rows. A clone is a copy.
+/// All rows of a table. Cloning makes an independent copy.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct MemoryTable(BTreeMap<(Space, u64), (u64, Vec<u8>)>);
 
@@ -31,9 +31,9 @@ impl MemoryTable {
     /// See [`Driver::put`].
     ///
     /// # Panics
-    /// If the row is larger than databases take.
+    /// Panics if the row's body exceeds the size that real databases accept.
     pub fn put(&mut self, space: Space, row: JournalRow, condition: If) -> bool {
-        assert!(row.body.len() <= BODY_MAX, "a row of {} bytes", row.body.len());
+        assert!(row.body.len() <= BODY_MAX, "a row of {} bytes exceeds the size limit", row.body.len());
         let holds = match condition {
             If::Absent => self.tag(space, row.at).is_none(),
             If::After(tag) => {
@@ -67,12 +67,12 @@ impl MemoryTable {
     }
 }
 
-/// A table that servers of one process share.
+/// An in-memory table shared by several servers in one process.
 #[derive(Clone, Debug, Default)]
 pub struct SharedTable(Arc<Mutex<MemoryTable>>);
 
 impl SharedTable {
-    /// The table itself.
+    /// Locks the table and returns its rows.
     pub fn rows(&self) -> MutexGuard<'_, MemoryTable> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }

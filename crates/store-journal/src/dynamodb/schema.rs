@@ -1,8 +1,8 @@
-//! The table as DynamoDB is told of it, and as people are.
+//! The definition of the DynamoDB table, both as a `CreateTable` request and as instructions for operators.
 
 use serde_json::{Value, json};
 
-/// The table's usual name.
+/// The default table name.
 pub const TABLE: &str = "tenure";
 
 /// The partitions of AWS by the prefix of a region's name. All other regions are in the partition `aws`.
@@ -20,19 +20,19 @@ fn partition(region: &str) -> &'static str {
     PARTITIONS.iter().find(|(prefix, _)| region.starts_with(prefix)).map_or("aws", |(_, partition)| partition)
 }
 
-/// How to make the table by hand, in that region or in the usual one of the user, and the rights that servers need
-/// then.
+/// Returns the command that creates the table manually, and the IAM policy that the servers then need. Without
+/// `region`, the command uses the user's default region.
 pub fn schema(table: &str, region: Option<&str>) -> String {
     let partition = partition(region.unwrap_or_default());
     let region = region.map_or(String::new(), |region| format!(" --region {region}"));
     format!(
-        r#"# The table:
+        r#"# Create the table:
 aws dynamodb create-table{region} --table-name {table} --billing-mode PAY_PER_REQUEST \
   --deletion-protection-enabled \
   --attribute-definitions AttributeName=p,AttributeType=N AttributeName=n,AttributeType=N \
   --key-schema AttributeName=p,KeyType=HASH AttributeName=n,KeyType=RANGE
 
-# What servers may do (an IAM policy). With dynamodb:CreateTable they make the table themselves:
+# The IAM policy that the servers need. Add dynamodb:CreateTable to let them create the table themselves:
 {{
   "Version": "2012-10-17",
   "Statement": [
@@ -54,7 +54,7 @@ aws dynamodb create-table{region} --table-name {table} --billing-mode PAY_PER_RE
     )
 }
 
-/// The same table as `CreateTable` wants it.
+/// Returns the parameters of the `CreateTable` request for the table.
 pub(super) fn definition(table: &str) -> Value {
     json!({
         "TableName": table,
@@ -71,7 +71,7 @@ pub(super) fn definition(table: &str) -> Value {
     })
 }
 
-/// Whether a table, as `DescribeTable` shows it, has these keys.
+/// Whether a table description from `DescribeTable` has the journal's key schema.
 pub(super) fn is_ours(table: &Value) -> bool {
     let ours = definition("");
     let is_known = |wanted: &Value| table["AttributeDefinitions"].as_array().is_some_and(|all| all.contains(wanted));

@@ -1,4 +1,5 @@
-//! A connection that is made anew when it is broken, and not more often than a database in trouble can bear.
+//! A PostgreSQL connection that reconnects when it breaks, with backoff so that a struggling database is not
+//! overloaded.
 
 use std::{
     pin::pin,
@@ -21,27 +22,28 @@ use tokio_postgres::{
 
 use crate::{backoff::jittered_pause, driver::Failed};
 
-/// The pause after a login in vain; each one after it is twice as long.
+/// Delay after the first failed login. It doubles with each further failure.
 const PAUSE: Duration = Duration::from_millis(125);
-/// At most so long, where the database refuses, ...
+/// Maximum delay between logins when the login itself fails.
 const REFUSED: Duration = Duration::from_secs(1);
-/// ... and where it falls silent: whatever was asked there may still be waiting, and take one of its connections.
+/// Maximum delay between logins when the database accepts the login and then stops responding. It is longer because
+/// each abandoned statement may still be waiting there and occupying a connection slot.
 const SILENT: Duration = Duration::from_secs(4);
-/// So a statement that waits for a lock ends soon after its client. Not known to every version; and through a pooler
-/// somebody else may inherit it, whom it does not harm.
+/// Makes PostgreSQL cancel a statement that is waiting for a lock soon after its client disconnects. Older versions do
+/// not have this setting. Behind a pooler another client may inherit it, which is harmless.
 const CHECK: &str = "SET client_connection_check_interval = '1s'";
 
-/// A logged-in client, and the task that moves its bytes: aborting that closes the connection at once.
+/// A logged-in client and the task that drives its connection. Aborting the task closes the connection immediately.
 pub type LoggedIn = (Client, AbortHandle);
 
-/// Logs in to the server that takes writes, within a bounded time. The error says for people why nobody can.
+/// A function that logs in to the primary server within a bounded time. On failure it returns a message for the user.
 pub type Login = Arc<dyn Fn() -> BoxFuture<'static, Result<LoggedIn, String>> + Send + Sync>;
 
-/// A login under way, or what became of it. It goes on if the call that needed it first gives up: the host that is asked last may
-/// be the one that answers.
+/// A login in progress, or its result. The login continues even if the caller that started it gives up, because the
+/// last host to be tried may be the one that responds.
 type Opening = Shared<BoxFuture<'static, Result<Arc<Open>, String>>>;
 
-/// See above.
+/// A connection that is re-established, with backoff, whenever it breaks.
 pub(super) struct Reconnecting(Mutex<Logins>);
 
 #[derive(Default)]
@@ -49,9 +51,9 @@ struct Logins {
     /// How long the database may send nothing while a request is waiting.
     response_timeout: Duration,
     last: Option<Opening>,
-    /// How many in a row came to nothing.
+    /// Number of consecutive failed logins.
     in_vain: u32,
-    /// No other before that.
+    /// The earliest time for the next login.
     next: Option<Instant>,
 }
 
@@ -62,13 +64,13 @@ pub(super) struct Open {
     progress: Mutex<Progress>,
 }
 
-/// When a connection last answered.
+/// Tracks when a connection last responded.
 struct Progress {
-    /// True if it ever has.
+    /// Whether the connection has ever responded.
     answered: bool,
-    /// True if somebody has asked since.
+    /// Whether a request has been sent since the last response.
     owed: bool,
-    /// The last answer, or the first question after it.
+    /// The time of the last response, or of the first request after it.
     since: Instant,
 }
 
@@ -77,7 +79,7 @@ impl Reconnecting {
         Reconnecting(Mutex::new(Logins { response_timeout, ..Logins::default() }))
     }
 
-    /// A connection that answers, as far as is known.
+    /// Returns a connection that is believed to be healthy, logging in again if necessary.
     pub(super) async fn session(&self, login: &Login) -> Result<Arc<Open>, String> {
         let opening = self.0.lock().unwrap_or_else(PoisonError::into_inner).opening(login)?;
         opening.await
@@ -134,13 +136,13 @@ impl Open {
         !self.client.is_closed() && !is_overdue
     }
 
-    /// Runs statements that give nothing back, for as long as that takes.
+    /// Runs statements that return no rows, without a timeout.
     pub(super) async fn run(&self, statements: &str) -> Result<(), Error> {
         self.client.batch_execute(statements).await
     }
 
-    /// Waits for an answer. Who is silent for too long is given up, whichever call has asked: all that follows would queue up
-    /// behind it.
+    /// Sends a request and waits for its response. If the connection is silent for too long, it is closed, whichever
+    /// request it is stuck on, because all later requests would queue behind that one.
     pub(super) async fn answer<'a, T, F: Future<Output = Result<T, Error>>>(
         &'a self,
         ask: impl FnOnce(&'a Client) -> F,
@@ -158,7 +160,7 @@ impl Open {
                 *self.progress() = Progress { answered: true, owed: false, since: Instant::now() };
                 return answer.map_err(|error| self.failed(&error));
             }
-            // Others may have had their answers meanwhile.
+            // Other requests may have received responses in the meantime, which extends the deadline.
             if self.progress().since + self.response_timeout <= Instant::now() {
                 self.bytes.abort();
                 return Err(Failed::NoAnswer(self.timed_out()));
@@ -167,13 +169,15 @@ impl Open {
     }
 
     fn timed_out(&self) -> String {
-        format!("the database did not answer within {:?}", self.response_timeout)
+        format!("the database did not respond within {:?}", self.response_timeout)
     }
 
-    /// A statement that the server refuses did nothing. Any other end leaves a doubt.
+    /// Classifies an error. A statement that the server rejected had no effect. After any other error the outcome is
+    /// unknown.
     fn failed(&self, error: &Error) -> Failed {
         if error.code() == Some(&SqlState::READ_ONLY_SQL_TRANSACTION) {
-            // Another server takes the writes by now, and only a login finds out which one.
+            // Another server has become the primary. Close the connection, because only a new login can find that
+            // server.
             self.bytes.abort();
         }
         let refused = error.as_db_error().is_some_and(|error| error.parsed_severity() == Some(Severity::Error));
@@ -187,7 +191,7 @@ impl Drop for Open {
     }
 }
 
-/// The error, for people.
+/// Formats a PostgreSQL error for the user, with its SQLSTATE code or its cause.
 pub(super) fn told(error: &Error) -> String {
     match error.as_db_error() {
         Some(error) => format!("{} ({})", error.message(), error.code().code()),

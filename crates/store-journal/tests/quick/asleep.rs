@@ -1,4 +1,4 @@
-//! A server that slept, or that a database forgot, and what it may still do.
+//! Tests of servers that fall far behind the log, for example because they stalled.
 
 use std::{sync::Arc, time::Duration};
 
@@ -7,7 +7,7 @@ use tenure_store_journal::{Journal, Settings, driver::Driver, table::SharedTable
 
 use crate::support::{Way, keys, put, settings};
 
-/// It looks for others only when it is asked something, as if it slept in between.
+/// Returns settings for a server that reads the log only when it gets a request, as if it were stalled in between.
 fn asleep(name: &str) -> Settings {
     Settings { look: Duration::from_secs(3600), snapshot_every: 20, ..settings(name) }
 }
@@ -20,7 +20,7 @@ async fn a_server_that_slept_through_two_snapshots_writes_where_others_read() {
     let awake = Journal::open(Arc::new(table.clone()), asleep("awake")).await.expect("a store");
     for n in 0..100 {
         put(&awake, "n", &[n]).await;
-        // A snapshot is saved beside the commits.
+        // Let the background task that saves snapshots run.
         tokio::task::yield_now().await;
     }
     let begins = table.rows().read(tenure_store_journal::driver::Space::Log, 0).rows[0].at;
@@ -76,7 +76,7 @@ async fn what_is_too_large_for_a_row_happens_at_once_and_outlives_a_snapshot() {
 async fn a_newcomer_goes_on_from_a_snapshot_in_the_same_cluster() {
     let table = SharedTable::default();
     let one = Journal::open(Arc::new(table.clone()), asleep("one")).await.expect("a store");
-    // With the first entry these are 60, so nothing follows the last snapshot.
+    // Together with the bootstrap entry this makes 60 entries, so no entry follows the last snapshot.
     for n in 0..59 {
         put(&one, &format!("k{n}"), &[n]).await;
         tokio::task::yield_now().await;
@@ -95,7 +95,7 @@ async fn whoever_found_a_log_without_its_beginning_founds_nothing() {
         put(&one, "n", &[n]).await;
         tokio::task::yield_now().await;
     }
-    // Somebody who had seen no log, slept, and died right after its first entry.
+    // Simulate a server that saw an empty log, stalled, wrote a bootstrap entry and then crashed.
     let stray = tenure_store_journal::driver::JournalRow { at: 0, tag: 1, body: vec![1, 0, 5] };
     assert!(table.rows().put(
         tenure_store_journal::driver::Space::Log,

@@ -1,4 +1,4 @@
-//! The journal keeps the store's contract over a table in memory, with simulated time.
+//! Runs the store's contract tests against a journal in an in-memory table, with simulated time.
 
 use std::sync::Arc;
 

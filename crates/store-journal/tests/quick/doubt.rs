@@ -1,4 +1,4 @@
-//! Lost, late and doubled requests: what was acknowledged happened once.
+//! Tests that every acknowledged commit is applied exactly once when requests are lost, delayed or duplicated.
 
 use std::{
     sync::{
@@ -19,11 +19,11 @@ use tokio::time::sleep;
 
 use crate::support::settings;
 
-/// A way on which each request may get lost, or come late, or twice, and each answer may get lost.
+/// An unreliable link to the database. Any request may be lost, delayed or duplicated, and any response may be lost.
 struct BadWay {
     to: SharedTable,
     dice: Mutex<u64>,
-    /// In a hundred requests, so many of each kind.
+    /// The percentage of requests affected by each kind of fault.
     share: u64,
     well: Arc<AtomicBool>,
 }
@@ -31,7 +31,7 @@ struct BadWay {
 impl BadWay {
     fn roll(&self, below: u64) -> u64 {
         let mut dice = self.dice.lock().unwrap();
-        // The generator of Steele and others, "SplitMix".
+        // This is the `SplitMix` generator by Steele et al.
         *dice = dice.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (*dice ^ (*dice >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb) % below
@@ -91,11 +91,11 @@ impl Driver for BadWay {
     }
 }
 
-/// Six writers at three servers count together; gives what they counted, how often they were told "done", and how often
-/// nobody knew.
+/// Lets six writers on three servers increment one counter. Returns the final count, the number of acknowledged commits
+/// and the number of commits with an unknown outcome.
 async fn count(seed: u64) -> (u64, u64, u64) {
     let (table, well) = (SharedTable::default(), Arc::new(AtomicBool::new(true)));
-    // Every other time so impatient that some commits stay unknown.
+    // For odd seeds, use a timeout so short that some commits end with an unknown outcome.
     let patience = Duration::from_millis(if seed.is_multiple_of(2) { 2_000 } else { 30 });
     let settings = |name: &str| Settings { patience, snapshot_every: 50, ..settings(name) };
     let mut servers = Vec::new();
@@ -128,7 +128,7 @@ async fn count(seed: u64) -> (u64, u64, u64) {
     }))
     .await;
     well.store(true, Relaxed);
-    // What is late comes now.
+    // Let the delayed requests arrive.
     sleep(Duration::from_secs(1)).await;
     let fresh = Journal::open(Arc::new(table), settings("fresh")).await.expect("a store");
     let counted = fresh.read(vec!["n".into()]).await.expect("a read");
@@ -151,5 +151,5 @@ async fn each_acknowledged_commit_is_counted_once() {
     }
     let (counted, done, unknown) = all;
     println!("{seeds} seeds: counted {counted}, acknowledged {done}, unknown {unknown}");
-    assert!(done > 5_000 && unknown > 20, "the way is too good or too bad to tell anything");
+    assert!(done > 5_000 && unknown > 20, "the fault rate is too low or too high for a meaningful test");
 }

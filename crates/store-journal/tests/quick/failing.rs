@@ -1,4 +1,4 @@
-//! A database that rejects requests, responds slowly, or serves a stale read.
+//! Tests with a database that rejects requests, responds slowly or serves a stale read.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard},
@@ -21,7 +21,7 @@ struct Faults {
     reject_all: bool,
     reject_appends: bool,
     delay: Duration,
-    /// Serves the next read of the log.
+    /// If set, the next read of the log is served from this outdated copy.
     stale: Option<MemoryTable>,
     requests: usize,
 }

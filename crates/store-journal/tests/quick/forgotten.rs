@@ -1,4 +1,5 @@
-//! A database that forgets acknowledged commits: after a failover to a replica that lagged, or from a backup.
+//! Tests of recovery when the database loses acknowledged commits, as after a failover to a lagging replica or a
+//! restore from a backup.
 
 use std::{
     sync::{Arc, Mutex},
@@ -30,7 +31,7 @@ async fn nobody_is_served_until_nobody_counts_on_what_is_forgotten() {
 
     *table.rows() = backup;
     let start = Instant::now();
-    // Whoever knew what is lost answers nothing any more; who comes anew hears of it.
+    // Servers that knew the lost commits stop serving, and a new server learns of the loss from the journal.
     assert!(two.read(vec!["".into()]).await.is_err());
     assert!(one.keep_alive(lease).await.is_err());
     let three = open(Arc::new(table.clone()), "three").await;
@@ -70,7 +71,7 @@ async fn the_state_before_a_loss_is_returned_once_after_the_journal_reopens() {
     assert_eq!(one.take_lost(), None);
 }
 
-/// How long it takes from now until the server answers.
+/// Returns how long it takes until the server serves reads again.
 async fn silence_of(server: &Journal) -> Duration {
     let start = Instant::now();
     while server.read(vec![]).await.is_err() {
@@ -123,7 +124,7 @@ async fn of_two_losses_nothing_is_given_out_twice() {
     let mut last = None;
     for _ in 0..3 {
         let backup = table.rows().clone();
-        let Committed::Done(at) = one.commit(Txn::new().put("k", *b"1")).await else { panic!("not done") };
+        let Committed::Done(at) = one.commit(Txn::new().put("k", *b"1")).await else { panic!("the commit failed") };
         assert!(last < Some(at), "{last:?} and then {at}");
         last = Some(at);
         *table.rows() = backup;
@@ -146,7 +147,7 @@ async fn the_silence_counts_only_while_the_journal_is_seen() {
     while two.read(vec![]).await.is_ok() {
         sleep(Duration::from_millis(10)).await;
     }
-    // Whoever goes on meanwhile, and is served, is not seen from there.
+    // While server two is cut off, it cannot see whether another server has resumed and served clients.
     drop(one);
     way.cut(Duration::from_secs(5));
     sleep(Duration::from_secs(5)).await;
@@ -179,7 +180,7 @@ async fn a_snapshot_that_comes_after_its_log_is_forgotten_is_not_believed() {
     assert_eq!((keys(&two, "").await, two.position()), (vec!["kept".to_owned()], one.position()));
 }
 
-/// The same table, where a read now and then is answered from an older copy.
+/// A driver that can serve a single read from an older copy of the table.
 struct Lagging {
     now: SharedTable,
     then: Mutex<Option<MemoryTable>>,
@@ -208,7 +209,7 @@ impl Driver for Lagging {
 
 #[tokio::test(start_paused = true)]
 async fn what_a_replica_lacks_and_a_newer_snapshot_has_is_not_lost() {
-    // Once the log still has it, and once only a snapshot.
+    // With 10 further commits the missing entry is still in the log. With 100 it is only in a snapshot.
     for others in [10, 100] {
         lacks_and_reads(others).await;
     }
@@ -236,7 +237,7 @@ async fn lacks_and_reads(others: u8) {
     assert_eq!(one.position(), two.position());
 }
 
-/// What is written is there at once, and its writer hears of it after others have looked.
+/// A driver that applies writes immediately but delays the response until other servers have polled.
 struct Late(SharedTable);
 
 impl Driver for Late {
@@ -279,7 +280,7 @@ async fn nobody_writes_between_the_large_commits_of_who_makes_the_loss_good() {
     let start = Instant::now();
     *table.rows() = Default::default();
     while one.read(vec![]).await.is_err() || two.read(vec![]).await.is_err() {
-        assert!(start.elapsed() < Duration::from_secs(5), "they disturb each other for ever");
+        assert!(start.elapsed() < Duration::from_secs(5), "the servers keep interrupting each other's recovery");
         sleep(Duration::from_millis(10)).await;
     }
     assert_eq!(keys(&two, "").await, ["0", "1", "2", "3", "4"]);
@@ -296,7 +297,7 @@ async fn a_loss_is_made_good_by_commits_that_are_too_large_for_a_row() {
     *table.rows() = Default::default();
     let start = Instant::now();
     while one.read(vec![]).await.is_err() {
-        assert!(start.elapsed() < Duration::from_secs(5), "nobody goes on");
+        assert!(start.elapsed() < Duration::from_secs(5), "the store never resumed");
         sleep(Duration::from_millis(10)).await;
     }
     assert_eq!(keys(&one, "").await, ["huge"]);

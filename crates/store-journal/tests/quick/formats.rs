@@ -1,7 +1,8 @@
-//! What was written in each format gives the same state in every later release.
+//! Tests that a journal written in any earlier format yields the same state in every later release.
 //!
-//! `tests/formats/N.journal` is a whole table as a release of format N left it: a line with the number of entries and the
-//! digest of the state, then a line for each row. A new format adds a file, which `RECORD=1` writes; none is ever changed.
+//! `tests/formats/N.journal` is a complete table as written by a release with format N. Its first line has the number
+//! of entries and the digest of the state, and each further line is one row. To add a format, generate a new file with
+//! `RECORD=1`. Never change an existing file.
 
 use std::{fmt::Write as _, fs, path::PathBuf, sync::Arc, time::Duration};
 
@@ -21,13 +22,13 @@ fn file(format: u8) -> PathBuf {
     PathBuf::from(format!("{}/tests/formats/{format}.journal", env!("CARGO_MANIFEST_DIR")))
 }
 
-/// Runs of a byte are written once, as `ff*1000`.
+/// Encodes a row's body as hex. Long runs of one byte are abbreviated, as in `ff*1000`.
 fn written(body: &[u8]) -> String {
     let runs = body.chunk_by(|one, next| one == next);
     runs.fold(String::new(), |mut text, run| {
         match run.len() {
-            1..8 => run.iter().for_each(|byte| write!(text, "{byte:02x} ").expect("a text takes all")),
-            many => write!(text, "{:02x}*{many} ", run[0]).expect("a text takes all"),
+            1..8 => run.iter().for_each(|byte| write!(text, "{byte:02x} ").expect("writing to a String cannot fail")),
+            many => write!(text, "{:02x}*{many} ", run[0]).expect("writing to a String cannot fail"),
         }
         text
     })
@@ -55,7 +56,7 @@ fn recorded(format: u8) -> (SharedTable, (u64, u64)) {
     (table, (position[0], position[1]))
 }
 
-/// A little of everything that a journal can hold.
+/// Builds a table that contains an example of everything a journal can hold.
 async fn lived() -> SharedTable {
     let table = SharedTable::default();
     let often = Settings { snapshot_every: 16, ..settings("one") };
@@ -88,7 +89,7 @@ async fn each_recorded_journal_gives_its_state() {
         for space in SPACES {
             for row in table.rows().read(space, 0).rows {
                 writeln!(text, "{} {} {} | {}", space as u8, row.at, row.tag, written(&row.body))
-                    .expect("a text takes all");
+                    .expect("writing to a String cannot fail");
             }
         }
         fs::write(file(1), text).expect("the file can be written");
@@ -112,7 +113,7 @@ async fn whoever_cannot_read_a_newer_format_says_so_and_ends() {
     let newer = JournalRow { at: last.at + 1, tag: 9, body: vec![99, 0] };
     assert!(table.rows().put(Space::Log, newer, If::After(last.tag)));
 
-    let why = ended.recv().await.expect("word of it");
+    let why = ended.recv().await.expect("the hook is called");
     assert!(why.contains("format 99") && why.contains("newer release"), "{why}");
     assert!(one.read(vec![]).await.is_err());
     let refused = Journal::open(Arc::new(table), settings("two")).await.err().expect("no store");

@@ -1,4 +1,4 @@
-//! The journal over a table in memory. Part of `cargo test`.
+//! Tests of the journal with an in-memory table. They run as part of `cargo test`.
 
 #[path = "../support/mod.rs"]
 mod support;

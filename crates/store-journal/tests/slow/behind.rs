@@ -1,4 +1,4 @@
-//! A writer that is far behind, while the log is trimmed.
+//! Tests a writer that is far behind while the log is being trimmed.
 
 use std::{sync::Arc, time::Duration};
 
@@ -26,22 +26,22 @@ async fn no_entry_is_put_where_postgresql_is_removing_one() {
         assert_eq!(journal.put(Space::Log, row(at), If::After(at + 99)).await, Ok(true));
     }
     let session = async || {
-        let (client, connection) = tokio_postgres::connect(&url, NoTls).await.expect("the database answers");
+        let (client, connection) = tokio_postgres::connect(&url, NoTls).await.expect("a connection to the database");
         tokio::spawn(connection);
         client
     };
     let (trim, look) = (session().await, session().await);
     let remove = format!("BEGIN; DELETE FROM {TABLE} WHERE space = 0 AND at < 3");
-    trim.batch_execute(&remove).await.expect("the first entries go");
+    trim.batch_execute(&remove).await.expect("the first entries are deleted");
     let late = JournalRow { tag: 7, ..row(2) };
     let put = tokio::spawn(async move { journal.put(Space::Log, late, If::After(101)).await });
     let waits = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'";
     let waiting = async {
-        while look.query_one(waits, &[]).await.expect("an answer").get::<_, i64>(0) == 0 {
+        while look.query_one(waits, &[]).await.expect("a query result").get::<_, i64>(0) == 0 {
             sleep(Duration::from_millis(10)).await;
         }
     };
     timeout(PATIENCE, waiting).await.expect("the late writer waits for the trim");
-    trim.batch_execute("COMMIT").await.expect("they are gone");
-    assert_eq!(put.await.expect("an answer"), Ok(false));
+    trim.batch_execute("COMMIT").await.expect("the trim commits");
+    assert_eq!(put.await.expect("the write completes"), Ok(false));
 }

@@ -1,6 +1,6 @@
-//! The journal keeps the store's contract in PostgreSQL.
+//! Runs the store's contract tests against a journal in PostgreSQL.
 
-/// PostgreSQL, each server with connections of its own.
+/// Tests with direct connections to PostgreSQL. Each server has its own connections.
 mod postgres {
     use std::sync::Arc;
 
@@ -17,7 +17,7 @@ mod postgres {
     tenure_store::contract! { #[tokio::test(flavor = "multi_thread", worker_threads = 2)] pair().await }
 }
 
-/// PostgreSQL behind a pooler, which hands every statement to another of its sessions.
+/// Tests through a connection pooler, which may run each statement in a different PostgreSQL session.
 mod pooler {
     use std::sync::{Arc, OnceLock};
 

@@ -1,4 +1,4 @@
-//! PostgreSQL is killed under load, and comes back after longer than any session lives.
+//! Kills PostgreSQL under load and restarts it after an outage longer than the lease TTL.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ const TTL: Duration = Duration::from_secs(5);
 const AWAY: Duration = Duration::from_secs(7);
 
 async fn open(url: &str, name: &str) -> Journal {
-    // As in the product.
+    // Use the production defaults.
     let settings = Settings { patience: Duration::from_secs(2), look: Duration::from_millis(200), ..settings(name) };
     Journal::open(std::sync::Arc::new(connect(url).await), settings).await.expect("a store")
 }
@@ -23,7 +23,7 @@ async fn open(url: &str, name: &str) -> Journal {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_outage_of_the_database_ends_no_lease_and_loses_no_commit() {
     let server = tenure_testbed::server::Postgres::start();
-    // What is acknowledged is written down, whatever the default here.
+    // Acknowledged commits must be durable even if the database defaults to asynchronous commit.
     server.sql(&server.url(), "ALTER ROLE ALL SET synchronous_commit = off");
     let url = server.database();
     let (one, two) = (open(&url, "one").await, open(&url, "two").await);

@@ -1,4 +1,4 @@
-//! PostgreSQL, as the journal's driver is handed it.
+//! Helpers that start PostgreSQL and connect the journal's driver to it.
 
 use std::sync::{Arc, OnceLock};
 
@@ -10,13 +10,13 @@ use tenure_store_journal::{
 };
 use tokio_postgres::{Config, NoTls, config::TargetSessionAttrs};
 
-/// One server for all tests of this process.
+/// Returns the PostgreSQL server that all tests in this process share.
 pub(crate) fn server() -> &'static tenure_testbed::server::Postgres {
     static SERVER: OnceLock<tenure_testbed::server::Postgres> = OnceLock::new();
     SERVER.get_or_init(tenure_testbed::server::Postgres::start)
 }
 
-/// Logs in to the first of these that takes writes.
+/// Returns a login function that connects to the first of `urls` that accepts writes.
 pub(crate) fn login(urls: &[String]) -> Login {
     let configs: Vec<Config> = urls.iter().map(|url| url.parse().expect("a connection string")).collect();
     Arc::new(move || {
@@ -31,7 +31,7 @@ pub(crate) fn login(urls: &[String]) -> Login {
                         return Ok((client, bytes.abort_handle()));
                     }
                     Ok(Err(error)) => why = error.to_string(),
-                    Err(_) => "no answer".clone_into(&mut why),
+                    Err(_) => "no response".clone_into(&mut why),
                 }
             }
             Err(why)
@@ -40,9 +40,10 @@ pub(crate) fn login(urls: &[String]) -> Login {
     })
 }
 
-/// A table in that database. A busy machine may keep a login waiting, so that is tried again, as a node does.
+/// Opens the journal table in the database at `url`. Logins can time out on a busy machine, so this retries, as a node
+/// does.
 pub(crate) async fn connect(url: &str) -> Postgres {
-    let mut opened = Err(Unopened::Away("never asked".to_owned()));
+    let mut opened = Err(Unopened::Away("not attempted yet".to_owned()));
     for _ in 0..40 {
         opened = Postgres::open(login(&[url.to_owned()]), TABLE, TimeoutScale::default()).await;
         if !matches!(opened, Err(Unopened::Away(_))) {

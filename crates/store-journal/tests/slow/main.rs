@@ -1,4 +1,4 @@
-//! The journal over real databases. Part of `cargo xtask test`.
+//! Tests of the journal with real databases. They run as part of `cargo xtask test`.
 
 #[path = "../support/mod.rs"]
 mod support;

@@ -1,4 +1,4 @@
-//! A failover of PostgreSQL to a replica that lacks acknowledged commits.
+//! Tests a PostgreSQL failover to a replica that is missing acknowledged commits.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,7 +21,7 @@ async fn open(urls: &[String], name: &str) -> Journal {
     Journal::open(Arc::new(driver), settings(name)).await.expect("a store")
 }
 
-/// Takes the primary away while its replica lags, and checks what follows.
+/// Takes the primary down while its replica lags, promotes the replica, and checks that the journal recovers.
 async fn failover(take_away: impl FnOnce(&Postgres)) {
     let primary = Postgres::start();
     let standby = primary.standby();
@@ -41,13 +41,14 @@ async fn failover(take_away: impl FnOnce(&Postgres)) {
     let first = loop {
         match two.commit(Txn::new().put("new", *b"1")).await {
             Committed::Done(at) => break at,
-            Committed::Refused(guard) => panic!("without a guard it cannot fail: {guard}"),
+            Committed::Refused(guard) => panic!("a commit without guards was rejected: {guard}"),
             Committed::Unavailable(_) | Committed::Unknown(_) => sleep(Duration::from_millis(20)).await,
         }
-        assert!(start.elapsed() < Duration::from_secs(60), "nobody goes on");
+        assert!(start.elapsed() < Duration::from_secs(60), "the store never resumed");
     };
     println!(
-        "after the failover nobody was served for {:?}, then from {first} on; the last before it was {last}",
+        "after the failover the store was unavailable for {:?} and resumed at revision {first}; the last \
+         revision before the failover was {last}",
         start.elapsed()
     );
     assert!(first > last);
@@ -74,13 +75,13 @@ async fn a_server_that_takes_no_writes_any_more_is_left_for_the_one_that_does() 
     let table =
         Table::open(login(&[one.url(), other.url()]), TABLE, TimeoutScale::default()).await.expect("a database");
     assert_eq!(table.put(Space::Lease, row(1), If::Absent).await, Ok(true));
-    // The connection stays, and so do the answers to reads.
+    // Make the server read-only. The connection stays open and reads still succeed.
     one.sql(&one.url(), "ALTER SYSTEM SET default_transaction_read_only = on");
     one.sql(&one.url(), "SELECT pg_reload_conf()");
     let start = Instant::now();
     let mut at = 1;
     while at_other.read(Space::Lease, 0).await.expect("rows").rows.is_empty() {
-        assert!(start.elapsed() < Duration::from_secs(20), "it does not look for another server");
+        assert!(start.elapsed() < Duration::from_secs(20), "the driver never switched to the other server");
         at += 1;
         drop(table.put(Space::Lease, row(at), If::Absent).await);
         sleep(Duration::from_millis(20)).await;

@@ -1,4 +1,4 @@
-//! Servers over one database, which can be away.
+//! Test helpers for running servers on one database, with simulated outages.
 #![allow(dead_code, reason = "each test uses a part of it")]
 
 use std::{
@@ -17,10 +17,10 @@ use tenure_store_journal::{
 };
 use tokio::time::Instant;
 
-/// Longer than a call waits in these tests.
+/// Length of a simulated outage. It exceeds the request timeout in these tests.
 const AWAY: Duration = Duration::from_millis(750);
 
-/// How the tests' servers treat their journal: in a hurry.
+/// Returns journal settings with short timeouts for tests.
 pub(crate) fn settings(name: &str) -> Settings {
     let recovery = Recovery { silence: Duration::from_secs(1), clock: || 1_000, begin: |_, _| Ok(Vec::new()) };
     Settings {
@@ -30,50 +30,50 @@ pub(crate) fn settings(name: &str) -> Settings {
     }
 }
 
-/// A server, with the tests' settings.
+/// Opens a journal with the test settings.
 pub(crate) async fn open(driver: Arc<dyn Driver>, name: &str) -> Journal {
     Journal::open(driver, settings(name)).await.expect("a store")
 }
 
-/// Puts a value, which must succeed.
+/// Writes a value and asserts that the commit succeeds.
 pub(crate) async fn put(store: &Journal, key: &str, value: &[u8]) {
     let done = store.commit(Txn::new().put(key, value)).await;
     assert!(matches!(done, Committed::Done(_)), "{done}");
 }
 
-/// The keys under a prefix.
+/// Returns the keys that start with `prefix`.
 pub(crate) async fn keys(store: &Journal, prefix: &str) -> Vec<String> {
     let read = store.read(vec![prefix.into()]).await.expect("a read");
     read.entries.iter().map(|entry| entry.key.to_string()).collect()
 }
 
-/// A way to a database that can be cut.
+/// A link to a database that tests can cut.
 pub(crate) struct Way {
     to: Arc<dyn Driver>,
-    /// The next answer about the log gets lost, and then the way is cut for a while.
+    /// Whether to lose the response to the next log write and then cut the link for a while.
     lose_next: AtomicBool,
     cut_until: Mutex<Option<Instant>>,
 }
 
 impl Way {
-    /// A way that is open.
+    /// Creates a working link to the given driver.
     pub(crate) fn to(to: Arc<dyn Driver>) -> Arc<Way> {
         Arc::new(Way { to, lose_next: AtomicBool::new(false), cut_until: Mutex::default() })
     }
 
-    /// Nothing comes through for so long.
+    /// Fails all requests for the given time.
     pub(crate) fn cut(&self, time: Duration) {
         *self.cut_until.lock().unwrap() = Some(Instant::now() + time);
     }
 
-    /// The next entry is written and its answer lost, and then the way is cut for a while.
+    /// Lets the next log write succeed but loses its response, and then cuts the link for a while.
     pub(crate) fn lose_next_answer(&self) {
         self.lose_next.store(true, Ordering::SeqCst);
     }
 
     fn check(&self) -> Result<(), Failed> {
         match *self.cut_until.lock().unwrap() {
-            Some(until) if Instant::now() < until => Err(Failed::NotSent("the way is cut".to_owned())),
+            Some(until) if Instant::now() < until => Err(Failed::NotSent("the link is cut".to_owned())),
             _ => Ok(()),
         }
     }
@@ -94,7 +94,7 @@ impl Driver for Way {
             let done = self.to.put(space, row, condition).await;
             if lost {
                 self.cut(AWAY);
-                return Err(Failed::NoAnswer("the answer was lost".to_owned()));
+                return Err(Failed::NoAnswer("the response was lost".to_owned()));
             }
             done
         })
@@ -115,7 +115,7 @@ impl Driver for Way {
     }
 }
 
-/// Two servers over one database.
+/// Two servers that share one database.
 pub(crate) struct Pair {
     here: Journal,
     there: Journal,
@@ -124,7 +124,7 @@ pub(crate) struct Pair {
 }
 
 impl Pair {
-    /// Each by a connection of its own.
+    /// Opens two servers, each with its own driver.
     pub(crate) async fn over(one: Arc<dyn Driver>, other: Arc<dyn Driver>) -> Pair {
         let way = Way::to(one);
         let here = open(Arc::clone(&way) as Arc<dyn Driver>, "here").await;
@@ -157,14 +157,15 @@ impl Bench for Pair {
     fn compact(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             for server in [&self.here, &self.there] {
-                // What a server has yet to hear it would not forget.
+                // Catch up first, because entries applied later would remain in the history.
                 server.read(vec![]).await.expect("a read");
                 server.forget_history();
             }
         })
     }
 
-    /// A lost answer alone is found out. Only an outage that is longer than a call waits leaves a doubt.
+    /// Loses the next response and starts an outage. After a lost response alone, the journal would find out the
+    /// outcome. The outcome only stays unknown if the outage outlasts the request timeout.
     fn lose_next_answer(&self) {
         self.way.lose_next_answer();
     }

@@ -1,4 +1,4 @@
-//! The journal's driver over DynamoDB, as Amazon's own DynamoDB Local has it.
+//! Tests of the DynamoDB driver against Amazon's DynamoDB Local.
 
 mod relay;
 
@@ -22,16 +22,16 @@ use tenure_store_journal::{
 };
 use tenure_testbed::dynamodb::DynamoDbLocal;
 
-/// Longer than a real server has: the machine is busy.
+/// Request timeout. It is longer than in production because the test machine may be busy.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// One server for all tests of this process.
+/// Returns the URL of the DynamoDB Local server that all tests in this process share.
 fn server() -> String {
     static SERVER: OnceLock<DynamoDbLocal> = OnceLock::new();
     SERVER.get_or_init(DynamoDbLocal::start).url()
 }
 
-/// Trusts nobody: it can speak to this machine only.
+/// Returns an HTTP client with no trusted certificate authorities, so it can only use plain HTTP, as local servers do.
 fn http() -> Client {
     let tls = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
     let tls = tls.with_safe_default_protocol_versions().unwrap();
@@ -85,7 +85,7 @@ async fn a_row_is_read_as_it_was_written_whatever_its_numbers_and_its_body() {
     }
     assert_eq!(all(&table, Space::Snapshot).await, rows);
     assert_eq!(table.read(Space::Snapshot, 10).await, Ok(Page { rows: rows[2..].to_vec(), more: false }));
-    assert_eq!(table.read(Space::Log, 0).await, Ok(Page::default()), "spaces are numbered apart");
+    assert_eq!(table.read(Space::Log, 0).await, Ok(Page::default()), "each space is numbered separately");
 }
 
 #[tokio::test]
@@ -112,12 +112,16 @@ async fn absent_puts_a_row_only_where_there_is_none() {
 #[tokio::test]
 async fn after_puts_a_row_only_behind_the_one_that_its_writer_knows() {
     let table = table().await;
-    assert_eq!(table.put(Space::Log, row(0, 1), If::After(0)).await, Ok(false), "nothing is before the first");
-    assert_eq!(table.put(Space::Log, row(1, 2), If::After(1)).await, Ok(false), "the one before is not there");
+    assert_eq!(table.put(Space::Log, row(0, 1), If::After(0)).await, Ok(false), "row 0 has no preceding row");
+    assert_eq!(table.put(Space::Log, row(1, 2), If::After(1)).await, Ok(false), "the preceding row does not exist");
     assert_eq!(table.put(Space::Log, row(0, 1), If::Absent).await, Ok(true));
-    assert_eq!(table.put(Space::Log, row(1, 2), If::After(9)).await, Ok(false), "the one before is another's");
+    assert_eq!(
+        table.put(Space::Log, row(1, 2), If::After(9)).await,
+        Ok(false),
+        "the preceding row has a different tag"
+    );
     assert_eq!(table.put(Space::Log, row(1, 2), If::After(1)).await, Ok(true));
-    assert_eq!(table.put(Space::Log, row(1, 3), If::After(1)).await, Ok(false), "somebody was quicker");
+    assert_eq!(table.put(Space::Log, row(1, 3), If::After(1)).await, Ok(false), "the position is already taken");
     let largest = JournalRow { at: 2, tag: 4, body: vec![7; BODY_MAX] };
     assert_eq!(table.put(Space::Log, largest.clone(), If::After(2)).await, Ok(true));
     assert_eq!(all(&table, Space::Log).await, [row(0, 1), row(1, 2), largest]);
@@ -126,7 +130,7 @@ async fn after_puts_a_row_only_behind_the_one_that_its_writer_knows() {
 #[tokio::test]
 async fn tagged_replaces_a_row_only_while_it_has_that_tag() {
     let table = table().await;
-    assert_eq!(table.put(Space::Lease, row(7, 2), If::Tagged(1)).await, Ok(false), "there is none");
+    assert_eq!(table.put(Space::Lease, row(7, 2), If::Tagged(1)).await, Ok(false), "the row does not exist");
     assert_eq!(table.put(Space::Lease, row(7, 1), If::Absent).await, Ok(true));
     assert_eq!(table.put(Space::Lease, row(7, 2), If::Tagged(1)).await, Ok(true));
     assert_eq!(table.put(Space::Lease, row(7, 3), If::Tagged(1)).await, Ok(false));
@@ -139,7 +143,7 @@ async fn remove_takes_a_row_only_while_it_has_that_tag() {
     assert_eq!(table.put(Space::Lease, row(7, 1), If::Absent).await, Ok(true));
     assert_eq!(table.remove(Space::Lease, 7, 2).await, Ok(false));
     assert_eq!(table.remove(Space::Lease, 7, 1).await, Ok(true));
-    assert_eq!(table.remove(Space::Lease, 7, 1).await, Ok(false), "it is gone");
+    assert_eq!(table.remove(Space::Lease, 7, 1).await, Ok(false), "the row is already removed");
     assert_eq!(all(&table, Space::Lease).await, []);
 }
 
@@ -202,7 +206,10 @@ async fn a_table_of_somebody_else_is_refused() {
     });
     dynamodb.call("CreateTable", &theirs, PATIENCE).await.unwrap();
     let error = DynamoDbTable::open(dynamodb, &name, PATIENCE).await.unwrap_err();
-    assert!(error.to_string().contains(&format!("the DynamoDB table {name} in eu-west-1 is not Tenure's")), "{error}");
+    assert!(
+        error.to_string().contains(&format!("the DynamoDB table {name} in eu-west-1 is not a Tenure store")),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -212,7 +219,7 @@ async fn who_may_not_make_the_table_is_told_what_somebody_else_has_to_run() {
     relay.next("CreateTable", Fault::Refuse(denied));
     let error = DynamoDbTable::open(dynamodb(&relay.url), &name(), PATIENCE).await.unwrap_err();
     assert!(
-        error.to_string().contains("could not be made (AccessDeniedException: User u is not authorized)"),
+        error.to_string().contains("could not be created (AccessDeniedException: User u is not authorized)"),
         "{error}"
     );
     assert!(
@@ -289,7 +296,7 @@ async fn a_trim_of_the_log_that_breaks_off_leaves_no_gap() {
     assert_eq!(all(&table, Space::Log).await, (20..30).map(|at| row(at, 1)).collect::<Vec<_>>());
 }
 
-/// The store's contract, each server with a client of its own.
+/// Runs the store's contract tests. Each server has its own client.
 mod contract {
     use std::sync::Arc;
 

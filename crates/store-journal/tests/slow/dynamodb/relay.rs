@@ -1,4 +1,5 @@
-//! Stands between the driver and DynamoDB Local, which is never busy, and does what only the large one does.
+//! A proxy between the driver and DynamoDB Local. It injects the failures that only the real service produces, such as
+//! throttling.
 
 use std::sync::{Arc, Mutex};
 
@@ -11,17 +12,17 @@ use axum::{
 };
 use serde_json::{Value, json};
 
-/// What happens to a call.
+/// A fault to inject into a request.
 pub(crate) enum Fault {
-    /// It is refused with that body, and nothing is done.
+    /// Reject the request with this response body, without forwarding it.
     Refuse(Value),
-    /// It is done, and the connection breaks off before the answer.
+    /// Forward the request, then break the connection before the response arrives.
     LoseAnswer,
-    /// Only so many of a batch's requests are done.
+    /// Process only this many of the requests in a batch.
     Process(usize),
 }
 
-/// A server before the real one.
+/// A fault-injecting proxy in front of DynamoDB Local.
 pub(crate) struct Relay {
     pub(crate) url: String,
     faults: Arc<Mutex<Vec<(&'static str, Fault)>>>,
@@ -46,12 +47,13 @@ impl Relay {
         Relay { url, faults }
     }
 
-    /// The next call of that operation, after those that were said before, has this fault.
+    /// Queues a fault for a request of this operation. Faults for the same operation are injected in the order they
+    /// were queued.
     pub(crate) fn next(&self, operation: &'static str, fault: Fault) {
         self.faults.lock().unwrap().push((operation, fault));
     }
 
-    /// How many faults have not happened yet.
+    /// Returns the number of faults that have not been injected yet.
     pub(crate) fn waiting(&self) -> usize {
         self.faults.lock().unwrap().len()
     }
@@ -59,7 +61,7 @@ impl Relay {
 
 async fn relay(request: Request, fault: Option<Fault>, server: &str, http: &reqwest::Client) -> Response {
     let (mut parts, body) = request.into_parts();
-    // The body may become another one.
+    // The body may be rewritten, which changes its length.
     parts.headers.remove(CONTENT_LENGTH);
     let mut body: Value = serde_json::from_slice(&to_bytes(body, 1 << 24).await.unwrap()).unwrap();
     let mut left = json!({});
@@ -79,7 +81,7 @@ async fn relay(request: Request, fault: Option<Fault>, server: &str, http: &reqw
     let (status, mut answer) = (call.status(), call.json::<Value>().await.unwrap());
     match fault {
         Some(Fault::LoseAnswer) => {
-            let broken = std::io::Error::other("the answer is lost");
+            let broken = std::io::Error::other("the response was lost");
             return Body::from_stream(futures_util::stream::iter([Err::<String, _>(broken)])).into_response();
         }
         Some(Fault::Process(_)) => answer["UnprocessedItems"] = left,
