@@ -1,8 +1,8 @@
-//! The bug bank: deliberate mistakes, each a small patch, and how soon a simulator finds them.
+//! The bug bank: deliberate bugs, each a small patch, used to measure how quickly the simulators find them.
 //!
-//! A patch is applied to a scratch copy of the tree, the simulator is built there and run until a
-//! sentence is broken; the unmodified code must not be accused at that seed. A harness that finds all
-//! of them is worth more than any number of quiet seeds.
+//! Each patch is applied to a scratch copy of the tree. The simulator is built there and run until an invariant is
+//! violated, and the unmodified code must pass with the same seed. Finding all of these bugs says more about a
+//! simulator than any number of passing seeds.
 
 use std::{
     collections::BTreeSet,
@@ -18,21 +18,21 @@ use crate::{
     tiers::PROFILE,
 };
 
-/// A directory of patches, and the simulator that is to find them.
+/// A directory of bug patches, and the simulator that must find them.
 struct Bank {
     dir: &'static str,
     package: &'static str,
-    /// How it is run, up to the seeds.
+    /// The simulator's arguments, except for `--seeds`.
     run: &'static [&'static str],
-    /// The seed that it begins with.
+    /// The first seed to run.
     first: u64,
 }
 
-/// From this seed on the product's simulator has a catalog.
+/// The first seed at which the main simulator includes a catalog.
 pub(crate) const CATALOG_SEED: u64 = 1_000_000;
-/// From this one on it has transfers.
+/// The first seed at which the main simulator includes transfers.
 pub(crate) const TRANSFER_SEED: u64 = 2_000_000;
-/// From this one on its nodes check their fitness.
+/// The first seed at which the nodes of the main simulator check their fitness.
 pub(crate) const FITNESS_SEED: u64 = 3_000_000;
 
 const BANKS: &[Bank] = &[
@@ -55,24 +55,25 @@ const BANKS: &[Bank] = &[
     },
 ];
 
-/// A bug's known seed takes seconds without optimisation; optimising these takes over a minute a bug.
+/// Packages that are built without optimisation. Running a bug's known seed takes seconds even so, whereas optimising
+/// these packages takes over a minute per bug.
 const UNOPTIMISED: [&str; 4] =
     ["tenure-store-embedded", "tenure-store-journal", "tenure-sim-embedded", "tenure-sim-journal"];
 
-/// Every one is found within so many seeds.
+/// Every bug must be found within this many seeds.
 const SEEDS: u64 = 1_000;
 
-/// There are so many at least.
+/// Minimum number of bugs in all banks together, so that a lost patch is noticed.
 const BUGS_MIN: usize = 148;
 
 struct Bug {
     name: String,
-    /// What it breaks: the patch's first line.
+    /// A description of what the bug breaks, taken from the first line of the patch.
     breaks: String,
     patch: PathBuf,
-    /// The first file that it changes.
+    /// The first file that the patch changes.
     file: String,
-    /// The seed that found it, by the table in its simulator's README.
+    /// The seed that last found the bug, according to the table in the simulator's README.
     seed: Option<u64>,
 }
 
@@ -82,7 +83,7 @@ enum Verdict {
     Broken(String),
 }
 
-/// That every patch still applies, and that none of them is lost; says which do not.
+/// Checks that no patch is missing and that every patch still applies. The error lists those that do not.
 pub(crate) fn check() -> Result<(), Failed> {
     let mut broken = Vec::new();
     let mut count = 0;
@@ -96,29 +97,31 @@ pub(crate) fn check() -> Result<(), Failed> {
         }
     }
     if count < BUGS_MIN {
-        return Err(Failed(format!("only {count} deliberate bugs are there; {BUGS_MIN} at least")));
+        return Err(Failed(format!("found only {count} deliberate bugs; expected at least {BUGS_MIN}")));
     }
     if broken.is_empty() {
         println!("figure: {count} deliberate bugs, every patch applies");
         return Ok(());
     }
-    Err(Failed(format!("patches that do not apply any more:\n{}", broken.join("\n"))))
+    Err(Failed(format!("these patches no longer apply:\n{}", broken.join("\n"))))
 }
 
-/// Hunts every bug (or those named) in a scratch copy, and prints the table.
+/// Runs the simulators against every bug (or those in `only`) in a scratch copy, and prints a table of results.
 pub(crate) fn hunt(only: &[String]) -> Result<(), Failed> {
     let mut known = Vec::new();
     for bank in BANKS {
         known.extend(bugs(bank)?.into_iter().map(|bug| bug.name));
     }
     if let Some(strange) = only.iter().find(|name| !known.contains(name)) {
-        return Err(Failed(format!("there is no bug {strange:?}; there are: {}", known.join(", "))));
+        return Err(Failed(format!("unknown bug {strange:?}; the known bugs are: {}", known.join(", "))));
     }
     let scratch = Path::new(root()).join("target/bugs");
     fs::create_dir_all(&scratch).map_err(failed)?;
-    // Two hunts would put their bugs into one tree.
+    // Take a lock, because two concurrent runs would apply their patches to the same tree.
     let alone = fs::File::create(scratch.join("lock")).map_err(failed)?;
-    alone.try_lock().map_err(|_| Failed("another `cargo xtask bugs` is at work here; wait for its end".to_owned()))?;
+    alone.try_lock().map_err(|_| {
+        Failed("another `cargo xtask bugs` is running in this checkout; wait for it to finish".to_owned())
+    })?;
     let tree = copy(&scratch)?;
     let (mut caught, mut all) = (0, 0);
     println!("| bug | what it breaks | caught by | after seeds |\n| --- | --- | --- | ---: |");
@@ -164,20 +167,20 @@ fn bugs(bank: &Bank) -> Result<Vec<Bug>, Failed> {
         let file = text.lines().find_map(|line| line.strip_prefix("+++ ")).unwrap_or_default().to_owned();
         found.push(Bug { seed: known_seed(&table, &name), name, breaks, patch, file });
     }
-    // Bugs of one crate follow each other, so that less is built again.
+    // Sort by file so that bugs in the same crate are adjacent, which minimises rebuilds.
     found.sort_by(|one, other| (&one.file, &one.name).cmp(&(&other.file, &other.name)));
     Ok(found)
 }
 
-/// A bug that was found "after 7 seeds" was found by seed 6.
+/// Looks up a bug's seed in the README table. A bug that was found "after 7 seeds" was found by seed 6.
 fn known_seed(table: &str, bug: &str) -> Option<u64> {
     let row = table.lines().find(|line| line.starts_with(&format!("| {bug} |")))?;
     let after: u64 = row.rsplit('|').nth(1)?.trim().parse().ok()?;
     after.checked_sub(1).filter(|seed| *seed < SEEDS)
 }
 
-/// Copies what git knows of the tree, and nothing else. What is there from earlier is brought up to date, so that
-/// little is built again.
+/// Copies all files that git does not ignore to the scratch directory. An existing copy is updated in place, to
+/// minimise rebuilds.
 fn copy(scratch: &Path) -> Result<PathBuf, Failed> {
     let tree = scratch.join("tree");
     let listed = git(root()).args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"]).output();
@@ -203,7 +206,7 @@ fn copy(scratch: &Path) -> Result<PathBuf, Failed> {
     Ok(tree)
 }
 
-/// Removes the files below `dir` that are not `kept`.
+/// Recursively removes the files under `dir` for which `kept` returns false.
 fn forget(dir: &Path, kept: &dyn Fn(&Path) -> bool) -> Result<(), Failed> {
     for item in fs::read_dir(dir).map_err(failed)? {
         let path = item.map_err(failed)?.path();
@@ -224,35 +227,34 @@ fn look_for(bank: &Bank, tree: &Path, scratch: &Path, bug: &Bug) -> Result<Verdi
     let verdict = build_and_run(bank, tree, scratch, bug);
     let reversed = apply(tree, bug, &["--reverse"])?;
     if !reversed.status.success() {
-        return Err(Failed(format!("{} cannot be taken out again: {}", bug.name, last_line(&reversed.stderr))));
+        return Err(Failed(format!("cannot revert the patch {}: {}", bug.name, last_line(&reversed.stderr))));
     }
     verdict
 }
 
 impl Verdict {
-    /// A seed at which the unmodified code is accused, too, has found something else than the bug.
+    /// Reruns the failing seed on the unmodified code. If that fails too, the seed found something other than this bug.
     fn unless_accused(self, bank: &Bank, clean: &Path) -> Result<Verdict, Failed> {
         let Verdict::Caught { seeds, .. } = &self else { return Ok(self) };
         match judge(bank, &run(bank, clean, seeds - 1..*seeds)?) {
             Verdict::Missed => Ok(self),
             Verdict::Caught { by, .. } => {
-                Ok(Verdict::Broken(format!("at seed {} {by} accuses the unmodified code, too", seeds - 1)))
+                Ok(Verdict::Broken(format!("at seed {}, the unmodified code also violates {by}", seeds - 1)))
             }
             Verdict::Broken(why) => Ok(Verdict::Broken(why)),
         }
     }
 }
 
-/// The simulator of the unmodified code, kept beside those of the bugs.
+/// Builds the simulator from the unmodified code, and copies the binary so that later builds do not overwrite it.
 fn clean(bank: &Bank, tree: &Path, scratch: &Path) -> Result<PathBuf, Failed> {
-    let program =
-        build(bank, tree, scratch)?.map_err(|why| Failed(format!("{} does not build: {why}", bank.package)))?;
+    let program = build(bank, tree, scratch)?.map_err(|why| Failed(format!("cannot build {}: {why}", bank.package)))?;
     let kept = scratch.join(format!("{}-clean", bank.package));
     fs::copy(program, &kept).map_err(failed)?;
     Ok(kept)
 }
 
-/// Where the simulator is, or why there is none.
+/// Builds the simulator. Returns the path of the binary, or the last line of the build error.
 fn build(bank: &Bank, tree: &Path, scratch: &Path) -> Result<Result<PathBuf, String>, Failed> {
     let target = scratch.join("target");
     let built = steps::command("cargo")
@@ -274,7 +276,8 @@ fn run(bank: &Bank, program: &Path, seeds: Range<u64>) -> Result<Output, Failed>
     Command::new(program).args(bank.run).args(["--seeds", &seeds]).output().map_err(failed)
 }
 
-/// The seed that found the bug before is tried first: it spares hundreds of others while the simulator draws the same.
+/// Builds and runs the patched simulator. The bug's known seed is tried first, which saves hundreds of runs as long as
+/// the simulator's random choices have not changed.
 fn build_and_run(bank: &Bank, tree: &Path, scratch: &Path, bug: &Bug) -> Result<Verdict, Failed> {
     let program = match build(bank, tree, scratch)? {
         Ok(program) => program,
@@ -288,16 +291,17 @@ fn build_and_run(bank: &Bank, tree: &Path, scratch: &Path, bug: &Bug) -> Result<
     Ok(judge(bank, &run(bank, &program, 0..SEEDS)?))
 }
 
-/// Both simulators say `seed 7: rule: what is wrong`, the first also when.
+/// Parses a simulator's output. Violations are reported as `seed 7: rule: what is wrong`, and the main simulator adds
+/// the time.
 fn judge(bank: &Bank, run: &Output) -> Verdict {
     if run.status.success() {
         return Verdict::Missed;
     }
     let text = String::from_utf8_lossy(&run.stdout);
     let Some(line) = text.lines().find_map(|line| line.strip_prefix("seed ")) else {
-        return Verdict::Broken(format!("the run ended with {}: {}", run.status, last_line(&run.stderr)));
+        return Verdict::Broken(format!("the simulator exited with {}: {}", run.status, last_line(&run.stderr)));
     };
-    // A patch that upsets the harness is not a bug that it has found.
+    // A panic in the simulator itself does not count as finding the bug.
     if [": panics: the simulation itself", ": nothing_panics: panicked at sim/"].iter().any(|it| line.contains(it)) {
         return Verdict::Broken(line.to_owned());
     }
@@ -306,7 +310,8 @@ fn judge(bank: &Bank, run: &Output) -> Verdict {
     Verdict::Caught { seeds: seed.saturating_sub(bank.first) + 1, by }
 }
 
-/// git must not look for the repository around the copy, or it would skip what is outside of it.
+/// Runs `git apply` on the copy. `GIT_DIR` stops git from finding the enclosing repository, which would make it skip
+/// paths outside the current directory.
 fn apply(tree: &Path, bug: &Bug, more: &[&str]) -> Result<Output, Failed> {
     git(tree).env("GIT_DIR", "/dev/null").arg("apply").args(more).arg(&bug.patch).output().map_err(failed)
 }

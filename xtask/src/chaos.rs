@@ -1,5 +1,5 @@
-//! `cargo xtask chaos`: builds the program under test and what breaks the world around it, and becomes
-//! the latter, so that its exit code and the signals of the terminal are its own.
+//! `cargo xtask chaos`: builds Tenure and the chaos harness, then replaces this process with the harness so that it
+//! gets the terminal's signals and sets the exit code.
 
 use std::{os::unix::process::CommandExt, process::ExitCode};
 
@@ -9,27 +9,28 @@ use crate::{
     tiers,
 };
 
-/// What the run takes, with the word for its value if it has one. Looked at before anything is
-/// installed or built, so that a slip of the pen costs no minutes.
+/// The options of the chaos harness: name, value placeholder (if any) and help text. They are validated before anything
+/// is installed or built, so that a typo does not waste minutes.
 const OPTIONS: [(&str, Option<&str>, &str); 14] = [
-    ("--minutes", Some("N"), "how long faults are injected, 0.05 to 1440; 30"),
-    ("--seed", Some("S"), "which faults, and when: the same seed draws the same ones; 1"),
-    ("--engine", Some("E"), "which store the cluster keeps its truth in: embedded"),
-    ("--servers", Some("N"), "machines that keep the store and run flows, 1 to 5; 3"),
-    ("--workers", Some("N"), "machines that only run flows, 0 to 20; 4"),
-    ("--feeds", Some("N"), "how many feeds there are, 10 to 5000; 300"),
-    ("--rate", Some("N"), "records per second of each feed; 2"),
-    ("--fault-every", Some("SECONDS"), "between two faults, on average; 2.5"),
-    ("--wish-every", Some("SECONDS"), "between two calls of the API, on average; 0.6"),
-    ("--loopback", None, "share the loopback interface even where namespaces are permitted"),
-    ("--program", Some("FILE"), "the program under test; the one that is built"),
-    ("--out", Some("DIR"), "where the report is written; target/chaos"),
+    ("--minutes", Some("N"), "how long to inject faults, from 0.05 to 1440 [default: 30]"),
+    ("--seed", Some("S"), "seed for the choice and timing of faults; the same seed gives the same faults [default: 1]"),
+    ("--engine", Some("E"), "store engine that holds the cluster's state [default: embedded]"),
+    ("--servers", Some("N"), "number of machines that keep the store and run flows, from 1 to 5 [default: 3]"),
+    ("--workers", Some("N"), "number of machines that only run flows, from 0 to 20 [default: 4]"),
+    ("--feeds", Some("N"), "number of feeds, from 10 to 5000 [default: 300]"),
+    ("--rate", Some("N"), "records per second for each feed [default: 2]"),
+    ("--fault-every", Some("SECONDS"), "average time between two faults [default: 2.5]"),
+    ("--wish-every", Some("SECONDS"), "average time between two API requests [default: 0.6]"),
+    ("--loopback", None, "share the loopback interface even if network namespaces are permitted"),
+    ("--program", Some("FILE"), "the tenure binary to test [default: the one that this command builds]"),
+    ("--out", Some("DIR"), "directory for the report [default: target/chaos]"),
     ("--install", None, "install missing Debian packages instead of only naming them"),
-    ("--quiet", None, "print the report only"),
+    ("--quiet", None, "print only the report"),
 ];
-const KEEP: (&str, Option<&str>, &str) = ("--keep", None, "keep data, logs and the database's account in any case");
+const KEEP: (&str, Option<&str>, &str) =
+    ("--keep", None, "keep the data, the logs and the sink's fence history even if the run passes");
 
-/// What becomes of the words after `chaos`.
+/// The result of parsing the arguments after `chaos`.
 #[derive(PartialEq, Eq, Debug)]
 enum Asked {
     Help,
@@ -37,7 +38,8 @@ enum Asked {
     Run { debug: bool },
 }
 
-/// Returns only if nothing was run. Then nothing was shown, and the exit code says so.
+/// Runs the chaos harness. Returns only if the harness was not started: after printing the help, or with exit code 2
+/// (inconclusive) after an error.
 pub(crate) fn chaos(words: &[String]) -> ExitCode {
     let failed = match asked(words) {
         Asked::Run { debug } => build_and_become(words, debug),
@@ -61,10 +63,10 @@ fn build_and_become(words: &[String], debug: bool) -> Failed {
     let mut cargo = steps::command("cargo");
     cargo.args(["run", "--quiet", "--profile", profile, "--locked", "-p", "tenure-chaos", "--"]).args(options);
     let error = cargo.current_dir(root()).exec();
-    Failed(format!("chaos: cargo could not be started: {error}"))
+    Failed(format!("chaos: cannot start cargo: {error}"))
 }
 
-/// The program under test, too: it is looked for beside the one that runs it.
+/// Builds the chaos harness and the `tenure` binary, which the harness expects in its own directory.
 pub(crate) fn build(debug: bool) -> Result<(), Failed> {
     debian::require(debian::FOR_CHAOS)?;
     steps::check_open_files_limit();
@@ -96,10 +98,10 @@ fn asked(words: &[String]) -> Asked {
             value.is_some_and(|value| value.parse::<f64>().is_ok_and(|number| number.is_finite() && number >= 0.0));
         match takes {
             Some("N" | "S" | "SECONDS") if !is_number => {
-                return Asked::Wrong(format!("{name} takes a number, not {:?}", value.unwrap_or_default()));
+                return Asked::Wrong(format!("{name} requires a number, but got {:?}", value.unwrap_or_default()));
             }
-            Some(_) if value.is_none() => return Asked::Wrong(format!("{name} takes a value")),
-            None if value.is_some() => return Asked::Wrong(format!("{name} takes no value")),
+            Some(_) if value.is_none() => return Asked::Wrong(format!("{name} requires a value")),
+            None if value.is_some() => return Asked::Wrong(format!("{name} does not take a value")),
             _ => (),
         }
     }
@@ -107,15 +109,15 @@ fn asked(words: &[String]) -> Asked {
 }
 
 fn help() -> String {
-    let mut help = "cargo xtask chaos [--debug] [OPTION]...; chaos/README.md says more\n\n".to_owned();
-    help.push_str(
-        "  --debug                   before all others: use the profile of the tests, with debug assertions\n",
-    );
+    let mut help = "cargo xtask chaos [--debug] [OPTION]...; see chaos/README.md for details\n\n".to_owned();
+    help.push_str("  --debug                   must come first: use the test profile, with debug assertions\n");
     for (name, value, what) in known() {
         let left = format!("{name} {}", value.unwrap_or_default());
         help.push_str(&format!("  {left:<24}  {what}\n"));
     }
-    help.push_str("\nExit codes: 0 nothing happened that must not; 1 something did; 2 nothing was shown.\n");
+    help.push_str(
+        "\nExit codes: 0 no invariant was violated; 1 an invariant was violated; 2 the run was inconclusive.\n",
+    );
     help
 }
 

@@ -1,4 +1,4 @@
-//! Installs programs that Debian does not have from conda-forge, into a directory of this clone.
+//! Installs programs that Debian does not package from conda-forge, into a directory of this checkout.
 
 use std::path::Path;
 

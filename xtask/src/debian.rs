@@ -4,17 +4,18 @@ use std::{env, fs, path::Path, process::Command};
 
 use crate::steps::{Failed, run_with};
 
-/// A package, and the programs of which any one shows that it or an equivalent is installed.
+/// A package name and a list of programs. The package, or an equivalent, counts as installed if any of the programs
+/// exists.
 pub(crate) type Package = (&'static str, &'static [&'static str]);
 
 const POSTGRESQL: Package = ("postgresql", &["initdb"]);
 const COMPILER: Package = ("gcc", &["cc"]);
-/// For tests that make network namespaces.
+/// Needed by tests that create network namespaces.
 const IP: Package = ("iproute2", &["ip"]);
 
-/// What `cargo xtask chaos` needs.
+/// The packages that `cargo xtask chaos` needs.
 pub(crate) const FOR_CHAOS: &[Package] = &[POSTGRESQL, COMPILER, IP];
-/// What `cargo xtask test` needs.
+/// The packages that `cargo xtask test` needs.
 pub(crate) const FOR_TESTS: &[Package] = &[
     POSTGRESQL,
     COMPILER,
@@ -24,9 +25,10 @@ pub(crate) const FOR_TESTS: &[Package] = &[
     ("curl", &["curl"]),
     ("openssl", &["openssl"]),
     ("python3", &["python3"]),
+    ("sqlite3", &["sqlite3"]),
 ];
 
-/// Fails with the names of the missing packages, unless it may install them.
+/// Installs the missing packages if that is allowed. Otherwise fails with an error that lists them.
 pub(crate) fn require(packages: &[Package]) -> Result<(), Failed> {
     let names = missing(packages);
     if names.is_empty() {
@@ -58,7 +60,8 @@ fn missing(packages: &[Package]) -> Vec<&'static str> {
     packages.iter().filter(|(_, programs)| !programs.iter().any(|it| is_installed(it))).map(|(name, _)| *name).collect()
 }
 
-/// Debian keeps server programs outside an ordinary user's `PATH`, and the tests look for them in the same places.
+/// Whether a program is installed. Debian keeps server programs outside an ordinary user's `PATH`, so this also checks
+/// the directories that the tests search.
 fn is_installed(program: &str) -> bool {
     let postgresql =
         fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten().map(|it| it.path().join("bin"));

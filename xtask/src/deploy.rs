@@ -7,15 +7,16 @@ use crate::{
     steps::{self, Failed, root, run_with},
 };
 
-/// Names the directory that has the [`PROGRAMS`]. The tests read it too.
+/// The environment variable that points to the directory containing the [`PROGRAMS`]. The tests read it too.
 pub(crate) const VARIABLE: &str = "TENURE_DEPLOY_TOOLS";
 const PROGRAMS: [&str; 3] = ["docker-compose", "helm", "cfn-lint"];
 const PACKAGES: [&str; 4] = ["docker-compose=5", "kubernetes-helm=4", "python=3.13", "pip"];
-/// AWS's own package on PyPI. The launcher in conda-forge's builds 1.46 and 1.47 imports a module that does not exist.
+/// The cfn-lint version to install from AWS's own package on PyPI. The conda-forge builds 1.46 and 1.47 are broken:
+/// their launcher imports a module that does not exist.
 const CFN_LINT: &str = "cfn-lint>=1.40,<2";
 
 const CHART: &str = "deploy/helm/tenure";
-/// With these, every branch of the chart's templates is rendered at least once.
+/// Sets of Helm values that together render every branch of the chart's templates at least once.
 const CHART_VALUES: [&str; 3] = [
     "replicas=3",
     "secret.value=0123456789abcdef0123456789abcdef,replicas=5,persistence.storageClass=fast,serviceAccountName=feeds",
@@ -35,7 +36,7 @@ const ENV: [(&str, &str); 6] = [
     ("AWS_EC2_METADATA_DISABLED", "true"),
 ];
 
-/// Runs every check, and reports all that fail.
+/// Runs every check and reports all failures.
 pub(crate) fn check() -> Result<(), Failed> {
     let tools = tools()?;
     let run = |step: &str, program: &str, args: &[&str]| run_with(step, &format!("{tools}/{program}"), args, &ENV);
@@ -52,7 +53,7 @@ pub(crate) fn check() -> Result<(), Failed> {
     steps::all(results)
 }
 
-/// The directory that has the tools. Installs them if necessary.
+/// Returns the directory that contains the tools, installing them if necessary.
 pub(crate) fn tools() -> Result<String, Failed> {
     if let Some(tools) = installed() {
         return Ok(tools);
@@ -64,7 +65,7 @@ pub(crate) fn tools() -> Result<String, Failed> {
     installed().ok_or_else(|| Failed(format!("installed {what}, but cannot find them in {}", prefix().display())))
 }
 
-/// The directory that has the tools, if they are installed.
+/// Returns the directory that contains the tools, if they are installed.
 pub(crate) fn installed() -> Option<String> {
     let dir = prefix().join("bin").canonicalize().ok();
     let dir = dir.filter(|dir| PROGRAMS.iter().all(|program| dir.join(program).exists()));

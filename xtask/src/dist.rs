@@ -1,4 +1,4 @@
-//! What people install: a tarball, a Debian package and, where one can be built, an image. All from the same files.
+//! Builds the release packages from one set of files: a tarball, a Debian package and, if possible, a container image.
 
 use std::{
     env::{self, consts},
@@ -15,10 +15,10 @@ use crate::{
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const OUT: &str = "target/dist";
-/// Where the Debian package's files lie while it is made.
+/// Staging directory for the files of the Debian package.
 const STAGE: &str = "target/dist/debian";
 
-/// What is copied into the tarball.
+/// Files that are copied into the tarball.
 const COPIED: [&str; 6] = [
     "LICENSE",
     "CHANGELOG.md",
@@ -28,10 +28,10 @@ const COPIED: [&str; 6] = [
     "packaging/tenure.default",
 ];
 
-/// The licences of the libraries in the program.
+/// Name of the file with the licences of the libraries linked into the binary.
 const NOTICES: &str = "THIRD-PARTY-NOTICES";
 
-/// What the program writes for it.
+/// Files that the binary generates for the packages, each with the arguments that print it.
 const TOLD: [(&str, &[&str]); 4] = [
     ("tenure.1", &["man"]),
     ("completions/tenure.bash", &["completions", "bash"]),
@@ -39,7 +39,8 @@ const TOLD: [(&str, &[&str]); 4] = [
     ("completions/tenure.fish", &["completions", "fish"]),
 ];
 
-/// Where that belongs on Debian, and who may read it: settings may hold secrets.
+/// Source name, file mode and install path of each file in the Debian package. The settings file is private because it
+/// may contain secrets.
 const INSTALLED: [(&str, &str, &str); 9] = [
     ("tenure", "755", "usr/bin/tenure"),
     ("tenure.service", "644", "usr/lib/systemd/system/tenure.service"),
@@ -52,7 +53,7 @@ const INSTALLED: [(&str, &str, &str); 9] = [
     ("completions/tenure.fish", "644", "usr/share/fish/vendor_completions.d/tenure.fish"),
 ];
 
-/// What the package itself has, from `packaging/debian`.
+/// Source name, file mode and install path of the Debian metadata files in `packaging/debian`.
 const CONTROL: [(&str, &str, &str); 6] = [
     ("control", "644", "DEBIAN/control"),
     ("conffiles", "644", "DEBIAN/conffiles"),
@@ -62,11 +63,11 @@ const CONTROL: [(&str, &str, &str); 6] = [
     ("copyright", "644", "usr/share/doc/tenure/copyright"),
 ];
 
-/// Which build of the program.
+/// The build of the `tenure` binary to package.
 pub(crate) enum Program {
-    /// The one that people install.
+    /// The release build that users install.
     Release,
-    /// The one that the tests have made, to try the packages with.
+    /// The binary that the tests have already built. Used only to test the packaging.
     Tested,
 }
 
@@ -79,7 +80,8 @@ impl Program {
         format!("{}/tenure", steps::target_dir(profile))
     }
 
-    /// What packs the tarball, and how the Debian package is packed: small for people, quickly for a trial.
+    /// Returns the compression command for the tarball and the compression option for the Debian package. Releases are
+    /// optimised for size, and test packages for speed.
     fn packing(&self) -> (&'static str, &'static str) {
         match self {
             Program::Release => ("gzip -9n", "-Zxz"),
@@ -88,7 +90,8 @@ impl Program {
     }
 }
 
-/// Makes them in `target/dist` and tries them. CI takes the program that its tests have made, and builds none.
+/// Builds the packages in `target/dist` and tests them. CI packages the binary that its tests built, which avoids a
+/// release build.
 pub(crate) fn dist(program: &Program) -> Result<(), Failed> {
     if let Program::Release = program {
         run("program", "cargo", &["build", "--release", "--locked", "-p", "tenure", "--all-features"])?;
@@ -96,7 +99,7 @@ pub(crate) fn dist(program: &Program) -> Result<(), Failed> {
     let name = format!("tenure-{VERSION}-{}-{}", consts::ARCH, consts::OS);
     let files = format!("{OUT}/{name}");
     gather(&program.file(), &files)?;
-    // The same commit makes the same files, whenever that is.
+    // Use the commit time as the timestamp, so that the packages are reproducible.
     let time = output(root(), "git", &["log", "-1", "--format=%ct"])?;
     let (gzip, compression) = program.packing();
     let tarball = tarball(&name, &time, gzip)?;
@@ -164,56 +167,65 @@ fn debian_package(files: &str, time: &str, compression: &str) -> Result<String, 
     Ok(package)
 }
 
-/// The oldest C library that the program starts with: the newest version that its symbols name.
+/// Returns the minimum glibc version that the binary needs, which is the newest version that its symbols refer to.
 fn glibc(files: &str) -> Result<String, Failed> {
     let program = format!("{files}/tenure");
     let bytes = fs::read(Path::new(root()).join(&program)).map_err(|error| failed(&program, &error))?;
     let versions = bytes.split(|byte| *byte == 0).filter_map(|text| text.strip_prefix(b"GLIBC_2."));
     let newest = versions.filter_map(|minor| std::str::from_utf8(minor).ok()?.parse::<u32>().ok()).max();
-    newest.map(|minor| format!("2.{minor}")).ok_or_else(|| Failed(format!("{program} names no version of glibc")))
+    newest
+        .map(|minor| format!("2.{minor}"))
+        .ok_or_else(|| Failed(format!("cannot find a glibc version in the symbols of {program}")))
 }
 
-/// Unpacks a package away from the sources, checks that it has the notices, and runs its demo.
+/// Unpacks a package outside the source tree, checks that it contains the licence notices, and runs its demo.
 fn attempt(unpack: &[&str], program: &str, notices: &str) -> Result<(), Failed> {
     let place = env::temp_dir().join(format!("tenure-dist-{}", process::id()));
     let empty = place.join("empty");
-    fs::create_dir_all(&empty).map_err(|error| failed("a directory for trying it", &error))?;
+    fs::create_dir_all(&empty)
+        .map_err(|error| failed("cannot create a temporary directory to test the package", &error))?;
     let program = place.join(program).to_string_lossy().into_owned();
     let done = output(root(), unpack[0], &[&unpack[1..], &[&place.to_string_lossy()]].concat())
         .and_then(|_| fs::metadata(place.join(notices)).map_err(|error| failed(notices, &error)))
         .and_then(|_| output(&empty, &program, &["--version"]))
         .and_then(|version| Ok((version, output(&empty, &program, &["demo", "--seconds", "10"])?)));
-    fs::remove_dir_all(&place).map_err(|error| failed("the directory for trying it", &error))?;
+    fs::remove_dir_all(&place)
+        .map_err(|error| failed("cannot remove the temporary directory used to test the package", &error))?;
     let (version, demo) = done?;
     if version != format!("tenure {VERSION}") {
-        return Err(Failed(format!("{} holds {version}, not {VERSION}", unpack.join(" "))));
+        return Err(Failed(format!(
+            "the binary unpacked by `{}` reports {version}, but {VERSION} was expected",
+            unpack.join(" ")
+        )));
     }
     let balance = demo.rfind("\nsent ").map_or(demo.as_str(), |at| &demo[at..]);
-    println!("\n--- unpacked by {}: {version}, and its demo ends with{balance}", unpack[0]);
+    println!("\n--- unpacked by {}: {version}; its demo ended with:{balance}", unpack[0]);
     Ok(())
 }
 
-/// Not everybody who builds the rest can build one: whoever cannot is told how it is done elsewhere.
+/// Builds the container image. If no image builder on this machine can pull the base image, prints the command to run
+/// elsewhere instead.
 fn image(files: &str) -> Result<(), Failed> {
     let dockerfile = include_str!("../../packaging/Dockerfile");
     let base = dockerfile.lines().find_map(|line| line.strip_prefix("FROM ")).unwrap_or_default();
     let tag = format!("tenure:{VERSION}");
     let mut reasons = String::new();
-    // The others leave the health check out unless they are asked for Docker's format.
+    // Podman and Buildah omit the health check unless they build in Docker's format.
     for (builder, format) in
         [("docker", &[][..]), ("podman", &["--format", "docker"]), ("buildah", &["--format", "docker"])]
     {
         match output(root(), builder, &["pull", base]) {
             Ok(_) => {
                 run("image", builder, &[&["build"], format, &["-t", &tag, files]].concat())?;
-                println!("{tag}  is an image of {builder}");
+                println!("{tag}  image built with {builder}");
                 return Ok(());
             }
             Err(Failed(why)) => reasons += &format!("  {}\n", why.trim_end().replace('\n', " ")),
         }
     }
     println!(
-        "\nNo image: nothing here can fetch {base}.\n{reasons}Where Docker runs, this builds it:\n  docker build -t {tag} {files}"
+        "\nNo image was built, because no image builder on this machine can pull {base}.\n{reasons}To build \
+         it on a machine with Docker, run:\n  docker build -t {tag} {files}"
     );
     Ok(())
 }

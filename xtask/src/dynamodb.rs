@@ -1,5 +1,5 @@
-//! DynamoDB Local. Amazon gives it to those who have an account there, and nobody may pass it on: each clone fetches its
-//! own.
+//! Downloads DynamoDB Local. Amazon licenses it only to AWS account holders and forbids redistribution, so each
+//! checkout downloads its own copy.
 
 use std::{
     fs, io,
@@ -11,23 +11,23 @@ use crate::{
     steps::{Failed, root, run_with},
 };
 
-/// Where the tests look for it. Who has one already says so here.
+/// The environment variable that gives the tests the path of DynamoDB Local. Set it to use an existing copy.
 pub(crate) const VARIABLE: &str = "TENURE_DYNAMODB_LOCAL";
-/// Amazon's own package for its command line tools, with the program in it.
+/// The npm package, from Amazon's own command line tools, that contains DynamoDB Local.
 const PACKAGE: &str = "amplify-dynamodb-simulator";
 const VERSION: &str = "2.9.30";
 
-/// Where it is, after it was fetched if need be.
+/// Returns the path of DynamoDB Local, downloading it if necessary.
 pub(crate) fn program() -> Result<String, Failed> {
     if let Some(program) = installed() {
         return Ok(program);
     }
     debian::require(&[("default-jre-headless", &["java"]), ("npm", &["npm"])])?;
     fetch()?;
-    installed().ok_or_else(|| Failed("DynamoDB Local was fetched, and yet is not there".to_owned()))
+    installed().ok_or_else(|| Failed("downloaded DynamoDB Local, but cannot find DynamoDBLocal.jar".to_owned()))
 }
 
-/// Where it is, if somebody has fetched it.
+/// Returns the path of DynamoDB Local, if it is installed.
 pub(crate) fn installed() -> Option<String> {
     let program = place().join("DynamoDBLocal.jar").canonicalize().ok();
     std::env::var(VARIABLE).ok().or(program.map(|program| program.to_string_lossy().into_owned()))
@@ -46,9 +46,9 @@ fn fetch() -> Result<(), Failed> {
     run_with(step, "npm", &["pack", "--silent", "--pack-destination", &into, &name], &[])?;
     run_with(step, "tar", &["-xzf", &archive.to_string_lossy(), "-C", &into, "package/emulator"], &[])?;
     fs::remove_file(&archive).map_err(failed)?;
-    // At once, so that what is there is whole.
+    // Rename the directory into place, so that a partial download is never mistaken for an installation.
     fs::rename(dir.join("package/emulator"), place()).map_err(failed)?;
-    println!("its licence is in {}: it is for those who have an account of AWS", place().join("LICENSE.txt").display());
+    println!("DynamoDB Local is licensed only to AWS account holders; see {}", place().join("LICENSE.txt").display());
     Ok(())
 }
 

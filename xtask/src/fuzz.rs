@@ -1,8 +1,8 @@
 //! Runs the fuzz targets under libFuzzer, on the stable toolchain.
 //!
-//! What `cargo fuzz` asks a nightly compiler for, stable has behind other names: the pass that counts
-//! coverage is part of LLVM, and is asked for by name. `--cfg fuzzing` is left out on purpose: some
-//! libraries behave otherwise under it, and what is fuzzed shall be what is shipped.
+//! `cargo fuzz` needs a nightly compiler, but the coverage instrumentation is an LLVM pass that stable can enable by
+//! name. `--cfg fuzzing` is deliberately not set, because some libraries behave differently with it and we want to fuzz
+//! the code that we ship.
 
 mod choice;
 
@@ -15,28 +15,29 @@ use std::{
 
 use crate::steps::{Failed, root, run_with};
 
-/// How long each target runs unless asked otherwise.
+/// Default run time for each target, in seconds.
 const SECONDS: u64 = 60;
-/// More than this is a finding, whatever the input. Kept far above what a good input needs.
+/// Memory limit in MiB. Exceeding it counts as a finding for any input. It is far above what a valid input needs.
 const RSS_MIB: u32 = 512;
-/// And so is an input that takes longer, in seconds.
+/// Time limit for one input, in seconds. Exceeding it counts as a finding.
 const INPUT_SECONDS: u32 = 1;
-/// The longest input that is made up, in bytes: long enough for two documents.
+/// Maximum length of a generated input, in bytes. This is long enough for two documents.
 const INPUT_MAX: u32 = 4096;
 
-/// `--cfg tokio_unstable` is what `.cargo/config.toml` sets for all builds.
+/// Compiler flags for the instrumented build. They repeat `--cfg tokio_unstable`, which `.cargo/config.toml` sets for
+/// all other builds.
 const FLAGS: &str = "--cfg tokio_unstable -Cpasses=sancov-module \
     -Cllvm-args=-sanitizer-coverage-level=4 -Cllvm-args=-sanitizer-coverage-inline-8bit-counters \
     -Cllvm-args=-sanitizer-coverage-pc-table -Cllvm-args=-sanitizer-coverage-trace-compares -Ccodegen-units=4";
 
-/// What was asked for.
+/// The parsed command line arguments.
 #[derive(Debug)]
 struct Asked {
     seconds: u64,
     targets: Vec<String>,
 }
 
-/// What became of one target.
+/// The results of fuzzing one target.
 #[derive(Default)]
 struct Told {
     target: String,
@@ -47,13 +48,13 @@ struct Told {
     findings: Vec<PathBuf>,
 }
 
-/// `cargo xtask fuzz [--seconds N] [TARGET...]`
+/// Runs `cargo xtask fuzz [--seconds N] [TARGET...]`.
 pub(crate) fn fuzz(words: &[String]) -> Result<(), Failed> {
     let asked = read(words)?;
     let fuzzer = build()?;
     let known = targets(&fuzzer)?;
     if let Some(odd) = asked.targets.iter().find(|target| !known.contains(target)) {
-        return Err(Failed(format!("there is no target {odd:?}; there are {}", known.join(", "))));
+        return Err(Failed(format!("unknown fuzz target {odd:?}; the targets are: {}", known.join(", "))));
     }
     let chosen = if asked.targets.is_empty() { known } else { asked.targets };
     let mut all = Vec::new();
@@ -73,9 +74,9 @@ fn read(words: &[String]) -> Result<Asked, Failed> {
     while let Some(word) = words.next() {
         if word == "--seconds" {
             let number = words.next().and_then(|n| n.parse().ok()).filter(|n| *n > 0);
-            asked.seconds = number.ok_or_else(|| Failed("--seconds wants a number above 0".to_owned()))?;
+            asked.seconds = number.ok_or_else(|| Failed("--seconds requires a number greater than 0".to_owned()))?;
         } else if word.starts_with('-') {
-            return Err(Failed(format!("fuzz has no option {word}; there is --seconds N")));
+            return Err(Failed(format!("fuzz has no option {word}; the only option is --seconds N")));
         } else {
             asked.targets.push(word.clone());
         }
@@ -83,31 +84,33 @@ fn read(words: &[String]) -> Result<Asked, Failed> {
     Ok(asked)
 }
 
-/// Where the instrumented build goes: beside the ordinary one, which keeps its own flags.
+/// Returns the directory for the instrumented build. It is separate from the ordinary build, which uses different
+/// flags.
 fn build_dir() -> PathBuf {
     let dir = env::var_os("CARGO_TARGET_DIR").map_or_else(|| Path::new(root()).join("target"), PathBuf::from);
     dir.join("libfuzzer")
 }
 
-/// Builds the fuzzer, and says where it is.
+/// Builds the fuzzer and returns the path of its binary.
 fn build() -> Result<PathBuf, Failed> {
     let host = host()?;
     let dir = build_dir();
     let dir_name = dir.to_string_lossy();
     same_libraries()?;
-    // With a target named, the flags do not apply to build scripts and macros, which could not bear them.
+    // With an explicit `--target`, the flags do not apply to build scripts and procedural macros, which would fail with
+    // them.
     let args = ["build", "--release", "--manifest-path", "fuzz/libfuzzer/Cargo.toml", "--target", &host];
     run_with("fuzzer", "cargo", &args, &[("RUSTFLAGS", FLAGS), ("CARGO_TARGET_DIR", &dir_name)])?;
     Ok(dir.join(host).join("release/tenure-libfuzzer"))
 }
 
-/// What is fuzzed shall be what is shipped: the fuzzer, which is no part of the workspace, begins with
-/// the workspace's lock; cargo adds to it what libFuzzer needs.
+/// Copies the workspace's lock file to the fuzzer, which is outside the workspace, so that it uses the library versions
+/// that we ship. Cargo then adds the dependencies of libFuzzer.
 fn same_libraries() -> Result<(), Failed> {
     let (shipped, fuzzed) = (Path::new(root()).join("Cargo.lock"), Path::new(root()).join("fuzz/libfuzzer/Cargo.lock"));
     let changed = |path: &Path| fs::metadata(path).and_then(|about| about.modified());
     let at = changed(&shipped).map_err(|error| named(&shipped, &error))?;
-    // Not each time: without a lock of its own it has to ask the registry.
+    // Copy only if the workspace's lock file is newer, because cargo has to query the registry after each copy.
     if !changed(&fuzzed).is_ok_and(|its| its >= at) {
         fs::copy(&shipped, &fuzzed).map_err(|error| named(&fuzzed, &error))?;
     }
@@ -118,7 +121,7 @@ fn host() -> Result<String, Failed> {
     let said = output(Command::new("rustc").arg("-vV"))?;
     let text = String::from_utf8_lossy(&said.stdout).into_owned();
     let host = text.lines().find_map(|line| line.strip_prefix("host: "));
-    host.map(str::to_owned).ok_or_else(|| Failed("rustc does not say which machine this is".to_owned()))
+    host.map(str::to_owned).ok_or_else(|| Failed("cannot find the host triple in the output of `rustc -vV`".to_owned()))
 }
 
 fn targets(fuzzer: &Path) -> Result<Vec<String>, Failed> {
@@ -127,7 +130,7 @@ fn targets(fuzzer: &Path) -> Result<Vec<String>, Failed> {
 }
 
 fn output(command: &mut Command) -> Result<Output, Failed> {
-    let ended = command.output().map_err(|error| Failed(format!("{command:?} could not be started: {error}")))?;
+    let ended = command.output().map_err(|error| Failed(format!("cannot start {command:?}: {error}")))?;
     if ended.status.success() { Ok(ended) } else { Err(Failed(format!("{command:?} failed: {}", last_words(&ended)))) }
 }
 
@@ -140,14 +143,14 @@ fn last_words(ended: &Output) -> String {
 struct Run<'r> {
     fuzzer: &'r Path,
     target: &'r str,
-    /// This machine's own, for what later runs go on from.
+    /// The local working directory. Later runs continue from the corpus in it.
     work: &'r Path,
-    /// Kept with the sources.
+    /// The directory for inputs that are checked in with the sources.
     kept: &'r Path,
 }
 
 impl Run<'_> {
-    /// Seeds, the run, and what is kept of it.
+    /// Generates the seeds, fuzzes the target and, if nothing was found, updates the checked-in corpus.
     fn whole(&self, seconds: u64) -> Result<Told, Failed> {
         let (corpus, seeds, kept) = (self.work("corpus"), self.work("seeds"), self.kept("corpus"));
         for dir in [&corpus, &kept] {
@@ -167,14 +170,15 @@ impl Run<'_> {
         Ok(told)
     }
 
-    /// Runs until the time is over, or to the first finding.
+    /// Runs the fuzzer until the time is up or it has a finding.
     fn once(&self, seconds: u64, from: &[&PathBuf], told: &mut Told) -> Result<(), Failed> {
-        // Empty, since findings are named by what is in them: one that is met again would look like no finding.
+        // Start with an empty directory. Findings are named after their content, so a repeated finding would otherwise
+        // look like no finding.
         let artifacts = emptied(self.work("artifacts"))?;
         let mut command = self.command();
         command.arg(format!("-max_total_time={seconds}")).arg(format!("-max_len={INPUT_MAX}"));
         command.arg("-print_final_stats=1").arg(format!("-artifact_prefix={}/", artifacts.display())).args(from);
-        let ended = command.output().map_err(|error| Failed(format!("{command:?} could not be started: {error}")))?;
+        let ended = command.output().map_err(|error| Failed(format!("cannot start {command:?}: {error}")))?;
         let said = String::from_utf8_lossy(&ended.stderr);
         told.executions += after(&said, "stat::number_of_executed_units:");
         told.coverage = told.coverage.max(after(&said, " cov: "));
@@ -191,18 +195,19 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Time is the machine's, too: an input that was only slow while the machine was busy is no finding.
+    /// Whether a finding is real. Slow inputs are rerun, because they may only have been slow while the machine was
+    /// busy.
     fn is_confirmed(&self, file: &Path) -> Result<bool, Failed> {
         let name = file.file_name().unwrap_or_default().to_string_lossy();
         let timed = name.starts_with("timeout-") || name.starts_with("slow-unit-");
         if !timed || (0..3).all(|_| output(self.command().arg("-exact_artifact_path=/dev/null").arg(file)).is_err()) {
             return Ok(true);
         }
-        println!("{name} was in time when it was tried again; the machine is busy");
+        println!("ignoring {name}: it finished in time on a retry, so the machine was probably busy");
         Ok(false)
     }
 
-    /// Keeps a finding with the sources, and says where.
+    /// Copies a finding into the source tree and returns its new path.
     fn keep_finding(&self, file: &Path) -> Result<PathBuf, Failed> {
         let crashes = self.kept("crashes");
         fs::create_dir_all(&crashes).map_err(|error| named(&crashes, &error))?;
@@ -226,8 +231,7 @@ impl Run<'_> {
         self.kept.join(what).join(self.target)
     }
 
-    /// Keeps with the sources, of everything that is known by now, the few inputs that reach most beyond
-    /// the seeds.
+    /// Replaces the checked-in corpus with the few known inputs that add the most coverage beyond the seeds.
     fn keep(&self, from: &[&PathBuf]) -> Result<(), Failed> {
         let seeds = self.work("seeds");
         let (seeds, inputs): (Vec<_>, Vec<_>) =
@@ -248,14 +252,14 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Has libFuzzer say what each of these inputs reaches: it writes that down when it merges them.
+    /// Returns the coverage of each input, taken from the control file that libFuzzer writes during a merge.
     fn reach(&self, from: &[&PathBuf]) -> Result<Vec<choice::Input>, Failed> {
         let dir = emptied(self.work("merge"))?;
         let (fewest, control) = (dir.join("fewest"), dir.join("control"));
         fs::create_dir_all(&fewest).map_err(|error| named(&fewest, &error))?;
         let mut command = self.command();
         command.arg("-set_cover_merge=1").arg(format!("-merge_control_file={}", control.display()));
-        // What is too slow this time is passed over; it was judged in the run.
+        // Ignore inputs that are too slow during the merge, since they were already checked in the fuzzing run.
         command.arg(format!("-artifact_prefix={}/passed-over-", self.work.display())).arg(&fewest).args(from);
         output(&mut command)?;
         let said = fs::read_to_string(&control).map_err(|error| named(&control, &error))?;
@@ -290,7 +294,7 @@ fn report(all: &[Told]) -> Result<(), Failed> {
     Err(Failed(format!("{} findings; to replay:\n{}", replays.len(), replays.join("\n"))))
 }
 
-/// That directory, with nothing in it.
+/// Creates `dir` or empties it, and returns its path.
 fn emptied(dir: PathBuf) -> Result<PathBuf, Failed> {
     if dir.exists() {
         fs::remove_dir_all(&dir).map_err(|error| named(&dir, &error))?;
@@ -299,7 +303,7 @@ fn emptied(dir: PathBuf) -> Result<PathBuf, Failed> {
     Ok(dir)
 }
 
-/// The files in a directory, in the order of their names.
+/// Returns the files in a directory, sorted by name.
 fn files(dir: &Path) -> Result<Vec<PathBuf>, Failed> {
     let entries = fs::read_dir(dir).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
     let mut files: Vec<PathBuf> = entries.map_err(|error| named(dir, &error))?;
@@ -311,7 +315,7 @@ fn named(path: &Path, error: &io::Error) -> Failed {
     Failed(format!("{}: {error}", path.display()))
 }
 
-/// The number after the last of these words.
+/// Returns the number that follows the last occurrence of `label` in `text`, or 0 if there is none.
 fn after(text: &str, words: &str) -> u64 {
     let rest = text.rsplit_once(words).map_or("", |(_, rest)| rest).trim_start();
     let digits = rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len());
@@ -338,7 +342,8 @@ mod tests {
         fs::create_dir_all(&dir).unwrap();
         let finds = "for word; do case $word in -artifact_prefix=*) echo bad >${word#*=}crash-1;; esac; done; exit 77";
         fs::write(&script, format!("#!/bin/sh\n{finds}\n")).unwrap();
-        // By another process: what this one has just written may be busy when it is to be started.
+        // Let another process create the executable. A file that this process has just written may still be busy when
+        // it is executed.
         output(Command::new("install").args([&script, &fuzzer])).unwrap();
         let run = Run { fuzzer: &fuzzer, target: "t", work: &dir.join("work"), kept: &kept };
         for _ in 0..2 {

@@ -25,16 +25,16 @@ Development tasks. Plain `cargo test` runs the quick tests; CONTRIBUTING.md desc
 
   cargo xtask test     the quick tests, and also real servers, clusters of processes, the browser and the simulators
       --install        install missing Debian packages instead of only naming them
-      --long           use the full sizes, and also test beside release 0.1.0
-      --skip-quick     leave out the tests that `cargo test` has just run
+      --long           use the full sizes, and also test against release 0.1.0
+      --skip-quick     skip the tests that plain `cargo test` runs
   cargo xtask lint     check formatting, clippy and documentation; changes nothing
-  cargo xtask ci       test and lint, check the deployment files and that the deliberate bugs still apply, and try
+  cargo xtask ci       test and lint, check the deployment files and that the deliberate bugs still apply, and test
                        the packages; takes the same options
       --long           as above, and then 2,000 seeds, release packages, chaos and the deliberate bugs (hours)
   cargo xtask sim      run the simulator: determinism, the regression seeds, 500 others, 200 with a catalog and 200
                        with transfers; `cargo xtask sim 2000..4000` replaces the 500
   cargo xtask bugs     apply each deliberate bug to a copy of the tree and check that a simulator finds it (hours);
-                       names select bugs, and `--check` only checks that the patches apply
+                       pass names to select bugs, or `--check` to check only that the patches apply
   cargo xtask browser  run the dashboard's tests in Chromium; a prefix of a test's name selects it
   cargo xtask catalog  take a catalog of 2,000 PostgreSQL rows on three nodes through every kind of change, then again
                        with the coordinator killed at each step; prints each command and its output
@@ -48,7 +48,7 @@ Development tasks. Plain `cargo test` runs the quick tests; CONTRIBUTING.md desc
   cargo xtask fuzz [--seconds 60] [TARGET...]
                        run fuzz targets under libFuzzer (needs a C++ compiler); `cargo run -p tenure-fuzz` lists them
 
-These fetch what some tests need, and print the environment variable that names it:
+These fetch programs that some tests need, and print the environment variable that points to each:
 
   cargo xtask released VERSION   an earlier release, built from the git history
   cargo xtask dynamodb           DynamoDB Local, with npm
@@ -102,7 +102,7 @@ fn main() -> ExitCode {
             Ok(())
         }
         other => {
-            eprintln!("xtask: there is no task {other:?}\n\n{HELP}");
+            eprintln!("xtask: unknown task {other:?}\n\n{HELP}");
             return ExitCode::from(2);
         }
     };
@@ -126,11 +126,12 @@ const ON_REQUEST: &str = "benchmarks and fuzzing: `cargo xtask bench`, `cargo xt
 fn test(tier: Tier, left_out: &mut Vec<String>) -> Result<(), Failed> {
     let selection = Selection::prepare(tier)?;
     left_out.clone_from(&selection.left_out);
-    left_out.extend(["lint and a trial of the packages: `cargo xtask ci`", LONG_RUN, ON_REQUEST].map(String::from));
+    left_out.extend(["lint and the package tests: `cargo xtask ci`", LONG_RUN, ON_REQUEST].map(String::from));
     selection.run(|| Ok(()))
 }
 
-/// Only the long run builds a release. The short one tries the packages with the binary that the tests built.
+/// Runs everything that CI checks. Only the long run makes a release build; the short run tests the packages with the
+/// binary that the tests built.
 fn ci(tier: Tier, left_out: &mut Vec<String>) -> Result<(), Failed> {
     bank::check()?;
     let selection = Selection::prepare(tier)?;
@@ -155,9 +156,11 @@ fn browser(prefix: &str) -> Result<(), Failed> {
 fn catalog() -> Result<(), Failed> {
     debian::require(debian::FOR_TESTS)?;
     steps::check_open_files_limit();
-    [("a catalog", "0"), ("a catalog whose readers die", "1")].into_iter().try_for_each(|(step, kills)| {
-        tiers::show(step, "catalog::fleet::", &[("TENURE_TEST_ROWS", "2000"), ("TENURE_TEST_KILLS", kills)])
-    })
+    [("a catalog", "0"), ("a catalog, with the coordinator killed at each step", "1")].into_iter().try_for_each(
+        |(step, kills)| {
+            tiers::show(step, "catalog::fleet::", &[("TENURE_TEST_ROWS", "2000"), ("TENURE_TEST_KILLS", kills)])
+        },
+    )
 }
 
 fn lint(niceness: u8) -> Result<(), Failed> {
@@ -173,19 +176,19 @@ fn lint(niceness: u8) -> Result<(), Failed> {
     cargo("documentation", &[&["doc", "--no-deps"], EVERYTHING])
 }
 
-/// A seed that cannot be repeated is an anecdote, so that is proved before any seed is judged.
+/// Runs the simulator. Determinism is checked first, because a failing seed is useless if it cannot be reproduced.
 fn sim(seeds: &str) -> Result<(), Failed> {
     let sim = ["run", "--quiet", "--release", "--locked", "-p", "tenure-sim", "--"];
     let run_it = |step, args: &[&str]| run(step, "cargo", &[&sim[..], args].concat());
-    // With the product: both are built from the same parts.
+    // Build the simulator together with the product, so that both use the same build of each library.
     run("simulator", "cargo", &["build", "--release", "--locked", "-p", "tenure", "-p", "tenure-sim"])?;
-    run_it("the same seed twice", &["twice", "--seeds", "0..10"])?;
-    run_it("chaos, then peace", &["run", "--file", "sim/seeds.txt", "--seeds", seeds])?;
-    run_it("the same catalog twice", &["twice", "--seeds", &seeds_from(bank::CATALOG_SEED, 2)])?;
-    run_it("lists that lie", &["run", "--seeds", &seeds_from(bank::CATALOG_SEED, 200)])?;
-    run_it("the same faulty nodes twice", &["twice", "--seeds", &seeds_from(bank::FITNESS_SEED, 2)])?;
+    run_it("determinism", &["twice", "--seeds", "0..10"])?;
+    run_it("faults and recovery", &["run", "--file", "sim/seeds.txt", "--seeds", seeds])?;
+    run_it("determinism with a catalog", &["twice", "--seeds", &seeds_from(bank::CATALOG_SEED, 2)])?;
+    run_it("unreliable catalog sources", &["run", "--seeds", &seeds_from(bank::CATALOG_SEED, 200)])?;
+    run_it("determinism with faulty nodes", &["twice", "--seeds", &seeds_from(bank::FITNESS_SEED, 2)])?;
     run_it("faulty nodes", &["run", "--seeds", &seeds_from(bank::FITNESS_SEED, 200)])?;
-    run_it("the same transfers twice", &["twice", "--seeds", &seeds_from(bank::TRANSFER_SEED, 2)])?;
+    run_it("determinism with transfers", &["twice", "--seeds", &seeds_from(bank::TRANSFER_SEED, 2)])?;
     run_it("transfers", &["run", "--seeds", &seeds_from(bank::TRANSFER_SEED, 200)])
 }
 
@@ -198,10 +201,10 @@ const BENCHMARKS: [&str; 8] =
 
 fn bench(only: Option<&str>) -> Result<(), Failed> {
     if let Some(only) = only.filter(|only| !BENCHMARKS.contains(only)) {
-        return Err(Failed(format!("there is no benchmark {only:?}; there are {}", BENCHMARKS.join(", "))));
+        return Err(Failed(format!("unknown benchmark {only:?}; the benchmarks are: {}", BENCHMARKS.join(", "))));
     }
     steps::check_open_files_limit();
-    // One selection of packages for all, so that each finds the first one's libraries.
+    // Select the same packages for every benchmark, so that the libraries are built only once.
     let selected = ["bench", "--locked", "-p", "tenure", "-p", "tenure-connect", "--all-features", "--bench"];
     let chosen = BENCHMARKS.iter().filter(|name| only.is_none_or(|only| only == **name));
     chosen.copied().try_for_each(|name| {

@@ -1,4 +1,4 @@
-//! A MongoDB server for the tests. Debian has none, so each clone installs conda-forge's.
+//! Installs a MongoDB server for the tests. Debian does not package one, so each checkout installs it from conda-forge.
 
 use std::path::{Path, PathBuf};
 
@@ -7,19 +7,19 @@ use crate::{
     steps::{Failed, root},
 };
 
-/// Where the tests look for it. Who has one already says so here.
+/// The environment variable that gives the tests the path of `mongod`. Set it to use an existing installation.
 pub(crate) const VARIABLE: &str = "TENURE_MONGOD";
 
-/// Where it is, after it was installed if need be.
+/// Returns the path of `mongod`, installing it if necessary.
 pub(crate) fn program() -> Result<String, Failed> {
     if let Some(program) = installed() {
         return Ok(program);
     }
     conda::install("MongoDB", &["mongodb=8"], &place(), VARIABLE)?;
-    installed().ok_or_else(|| Failed("MongoDB was installed, and yet is not there".to_owned()))
+    installed().ok_or_else(|| Failed("installed MongoDB, but cannot find mongod".to_owned()))
 }
 
-/// Where it is, if somebody has installed it.
+/// Returns the path of `mongod`, if it is installed.
 pub(crate) fn installed() -> Option<String> {
     let program = place().join("bin/mongod").canonicalize().ok();
     std::env::var(VARIABLE).ok().or(program.map(|program| program.to_string_lossy().into_owned()))

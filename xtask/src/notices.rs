@@ -18,21 +18,21 @@ Tenure contains the libraries listed below, and the Rust standard library (MIT O
 which is in the public domain. Where a library offers a choice of licences, all of the texts that it ships follow.
 ";
 
-/// How the names of licence files begin, in upper case.
+/// Prefixes of the names of licence files, in upper case.
 const LICENCE_FILES: [&str; 6] = ["LICENSE", "LICENCE", "UNLICENSE", "COPYING", "COPYRIGHT", "NOTICE"];
 
 struct Library {
-    /// Its name and version.
+    /// The library's name and version.
     title: String,
-    /// An SPDX expression.
+    /// The licence, as an SPDX expression.
     licence: String,
     repository: String,
     authors: Vec<String>,
-    /// The contents of its licence files.
+    /// The contents of the library's licence files.
     texts: Vec<String>,
 }
 
-/// The notices for `tenure` with all features, on this platform.
+/// Returns the notices for `tenure` built with all features on this platform.
 pub(crate) fn text() -> Result<String, Failed> {
     let tree = ["tree", "--locked", "-p", "tenure", "--all-features", "-e", "normal,no-proc-macro", "--prefix", "none"];
     let tree = output(root(), "cargo", &tree)?;
@@ -59,7 +59,8 @@ pub(crate) fn text() -> Result<String, Failed> {
     render(&libraries)
 }
 
-/// Includes subdirectories, where libraries such as ring keep the licences of code that they took over.
+/// Reads all licence files under `dir`. Subdirectories are included, because libraries such as ring keep the licences
+/// of vendored code there.
 fn licence_files(dir: &Path) -> Result<Vec<String>, Failed> {
     let failed = |error| Failed(format!("cannot read the licence files in {}: {error}", dir.display()));
     let mut paths: Vec<_> =
@@ -77,7 +78,7 @@ fn licence_files(dir: &Path) -> Result<Vec<String>, Failed> {
     Ok(texts)
 }
 
-/// Lists the libraries, and then each distinct text once.
+/// Renders the notices: the list of libraries, followed by each distinct licence text once.
 fn render(libraries: &[Library]) -> Result<String, Failed> {
     let mut notices = format!("{INTRODUCTION}\n");
     let mut users: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();

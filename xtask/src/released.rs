@@ -1,4 +1,4 @@
-//! The binaries of earlier releases, which the compatibility tests run beside this one.
+//! The binaries of earlier releases, which the compatibility tests run alongside the current one.
 
 use std::{
     fs, io,
@@ -20,21 +20,21 @@ pub(crate) const RELEASES: &[Release] = &[
     Release { version: "0.2.0", commit: "585f7613d493905171510ac17f147198375fc1b9" },
 ];
 
-/// The release with this version.
+/// Returns the release with the given version.
 pub(crate) fn named(version: &str) -> Result<&'static Release, Failed> {
     RELEASES.iter().find(|release| release.version == version).ok_or_else(|| {
         let known: Vec<&str> = RELEASES.iter().map(|release| release.version).collect();
-        Failed(format!("there is no release {version:?}; name one of {}", known.join(", ")))
+        Failed(format!("unknown release {version:?}; the releases are: {}", known.join(", ")))
     })
 }
 
 impl Release {
-    /// The name of the modules that hold the tests of this release, such as `release_0_2_0`.
+    /// Returns the name of the modules that hold the tests of this release, such as `release_0_2_0`.
     pub(crate) fn module(&self) -> String {
         format!("release_{}", self.version.replace('.', "_"))
     }
 
-    /// The environment variable with the path of the binary. Set it to skip the build.
+    /// Returns the name of the environment variable that holds the path of the binary. Setting it skips the build.
     pub(crate) fn variable(&self) -> String {
         format!("TENURE_{}", self.module().to_uppercase())
     }
@@ -46,12 +46,12 @@ impl Release {
         self.existing().is_some() || git.status().is_ok_and(|status| status.success())
     }
 
-    /// How to make it available.
+    /// Returns instructions for making this release available.
     pub(crate) fn remedy(&self) -> String {
         format!("run `git fetch --unshallow`, or set {} to its binary", self.variable())
     }
 
-    /// The absolute path of the binary. Builds it from the git history on first use.
+    /// Returns the absolute path of the binary, building it from the git history on first use.
     pub(crate) fn program(&self) -> Result<String, Failed> {
         if !self.is_available() {
             let Release { version, commit } = self;
@@ -73,7 +73,7 @@ impl Release {
         Path::new(root()).join(format!("target/released/tenure-{}", self.version))
     }
 
-    /// An unoptimised build in a directory of its own, which is removed afterwards.
+    /// Builds the release without optimisation, in a separate directory that is removed afterwards.
     fn build(&self) -> Result<PathBuf, Failed> {
         let failed = |error: io::Error| Failed(format!("release {}: {error}", self.version));
         let (step, source) = (format!("release {}", self.version), format!("target/released/{}", self.commit));

@@ -1,4 +1,4 @@
-//! Running the steps of a chore, so that it is plain which one failed and how long each took.
+//! Runs the steps of a task, reporting which one failed and how long each took.
 
 use std::{
     path::Path,
@@ -10,19 +10,19 @@ use std::{
 /// Selects all packages and features. Every step uses this selection, so that they share one build.
 pub(crate) const EVERYTHING: &[&str] = &["--workspace", "--all-features", "--locked"];
 
-/// The steps so far, and how many seconds each took.
+/// The steps run so far, and how many seconds each took.
 static TOOK: Mutex<Vec<(String, u64)>> = Mutex::new(Vec::new());
 
-/// A chore failed; why.
+/// The error of a failed task, with a message for the user.
 #[derive(Debug)]
 pub(crate) struct Failed(pub(crate) String);
 
-/// Runs a program from the workspace's root.
+/// Runs a program in the workspace root.
 pub(crate) fn run(step: &str, program: &str, args: &[&str]) -> Result<(), Failed> {
     run_with(step, program, args, &[])
 }
 
-/// As [`run`], with environment variables.
+/// Like [`run`], but with additional environment variables.
 pub(crate) fn run_with(step: &str, program: &str, args: &[&str], env: &[(&str, &str)]) -> Result<(), Failed> {
     println!("\n--- {step}: {program} {}", args.join(" "));
     let began = Instant::now();
@@ -31,7 +31,7 @@ pub(crate) fn run_with(step: &str, program: &str, args: &[&str], env: &[(&str, &
         .envs(env.iter().copied())
         .current_dir(root())
         .status()
-        .map_err(|error| Failed(format!("{step}: {program} could not be started: {error}")))?;
+        .map_err(|error| Failed(format!("{step}: cannot start {program}: {error}")))?;
     let seconds = took(step, began.elapsed());
     if status.success() {
         println!("--- {step}: done in {seconds} s");
@@ -60,13 +60,14 @@ pub(crate) fn all(results: impl IntoIterator<Item = Result<(), Failed>>) -> Resu
     if failures.is_empty() { Ok(()) } else { Err(Failed(failures.join("\n"))) }
 }
 
-/// Notes how long a step took, and gives it in seconds.
+/// Records how long a step took, and returns that time in seconds.
 fn took(step: &str, time: Duration) -> u64 {
     TOOK.lock().unwrap_or_else(PoisonError::into_inner).push((step.to_owned(), time.as_secs()));
     time.as_secs()
 }
 
-/// Says what each step of a longer chore took. Some run beside each other, so their sum is not the whole.
+/// Prints how long each step took, if there were at least three. Some steps run in parallel, so their times do not add
+/// up to the total.
 pub(crate) fn tell_times(whole: Duration) {
     let took = TOOK.lock().unwrap_or_else(PoisonError::into_inner);
     if took.len() < 3 {
@@ -74,12 +75,12 @@ pub(crate) fn tell_times(whole: Duration) {
     }
     println!("\n--- seconds by step");
     took.iter().for_each(|(step, seconds)| println!("{seconds:>6}  {step}"));
-    println!("{:>6}  in all", whole.as_secs());
+    println!("{:>6}  total", whole.as_secs());
 }
 
-/// A program as a person would start it. `cargo run` says in the environment which package it runs, and `ring` is built
-/// anew wherever that differs, and the whole product with it: each time that somebody goes from `cargo xtask` to
-/// `cargo test`, and back.
+/// Creates a command without the package variables that `cargo run` puts in the environment. Cargo rebuilds `ring`, and
+/// with it the whole product, whenever those variables change. That would happen on every switch between `cargo xtask`
+/// and `cargo test`.
 pub(crate) fn command(program: &str) -> Command {
     let mut command = Command::new(program);
     for (name, _) in std::env::vars_os() {
@@ -90,26 +91,26 @@ pub(crate) fn command(program: &str) -> Command {
     command
 }
 
-/// The workspace's root.
+/// Returns the path of the workspace root.
 pub(crate) fn root() -> &'static str {
     concat!(env!("CARGO_MANIFEST_DIR"), "/..")
 }
 
-/// The directory in which cargo puts the binaries of a profile.
+/// Returns the directory in which cargo puts the binaries of a profile.
 pub(crate) fn target_dir(profile: &str) -> String {
     let target = std::env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into());
     Path::new(root()).join(target).join(profile).to_string_lossy().into_owned()
 }
 
-/// Ten thousand feeds are ten thousand sockets. The tests start their processes from here, and a
-/// limit that is too low is better said now than met in the middle.
+/// Warns if the limit on open files is too low. Every feed needs a socket and the test processes inherit this limit, so
+/// it is better to warn now than to fail in the middle of a run.
 pub(crate) fn check_open_files_limit() {
     let limits = std::fs::read_to_string("/proc/self/limits").unwrap_or_default();
     let open = limits.lines().find(|line| line.starts_with("Max open files"));
     let hard = open.and_then(|line| line.split_whitespace().nth(4)).and_then(|n| n.parse::<u64>().ok());
     if hard.is_some_and(|hard| hard < 16_384) {
         println!(
-            "note: at most {} files may be open here; tests with thousands of feeds want 16,384 or more",
+            "note: the limit on open files is {}; tests with thousands of feeds need at least 16,384",
             hard.unwrap_or(0)
         );
     }

@@ -13,19 +13,19 @@ use crate::{
 
 /// Test binaries that need no server. With the unit tests, they are what plain `cargo test` runs.
 const QUICK: &[&str] = &["quick", "tidy"];
-/// Test binaries that start real servers, or take long.
+/// Test binaries that start real servers or take a long time.
 const SLOW: &[&str] = &["slow"];
 /// The test binary that starts clusters of processes.
 const CLUSTER: &[&str] = &["cluster"];
 /// Test binaries that do not depend on real time, and so can run at a low priority.
 const SIMULATED: &[&str] = &["simulation", "replay"];
-/// The module of [`CLUSTER`] whose tests need the machine to themselves.
+/// The module of [`CLUSTER`] whose tests must run alone on the machine.
 const TIMED: &str = "timed::";
-/// The modules of `sim/model` that explore millions of states. Only a change of the model or the protocol affects them.
+/// The modules of `sim/model` that explore millions of states. Only a change to the model or the protocol affects them.
 const EXHAUSTIVE: &[&str] = &["untimed::", "mutations::"];
 
-/// The niceness of work that does not depend on real time. At a lower priority, a seed could starve until it counts as
-/// hanging.
+/// The niceness of work that does not depend on real time. At an even lower priority, a simulator run could be starved
+/// of CPU until it is reported as hung.
 pub(crate) const BACKGROUND: u8 = 10;
 
 /// The default members that have no unit test behind a cargo feature, so that `cargo test` has already run them all.
@@ -40,17 +40,19 @@ const ALREADY_TESTED: &[&str] = &[
     "xtask",
 ];
 
-/// Clusters and simulators need several times the processor time without optimisation, which outweighs a second build.
+/// The cargo profile for these tiers. Without optimisation, cluster tests and simulators need several times the CPU
+/// time, which outweighs the cost of a second build.
 pub(crate) const PROFILE: &str = "optimised";
 
-/// How much to test.
+/// Options that determine how much is tested.
 #[derive(Clone, Copy)]
 pub(crate) struct Tier {
     /// Use the full sizes, and test against every release rather than only the latest one.
     pub(crate) is_long: bool,
-    /// Fetch MongoDB, DynamoDB Local, the deployment tools and releases or fail, rather than leave their tests out.
+    /// Fetch MongoDB, DynamoDB Local, the deployment tools and earlier releases, and fail if that is impossible,
+    /// instead of skipping their tests.
     pub(crate) is_complete: bool,
-    /// Leave out what `cargo test` has just run.
+    /// Skip the tests that plain `cargo test` runs.
     pub(crate) skips_quick: bool,
 }
 
@@ -60,7 +62,7 @@ pub(crate) struct Selection {
     env: Vec<(String, String)>,
     /// Tests whose names contain one of these are skipped.
     skipped: Vec<String>,
-    /// What is not tested, and how to test it.
+    /// A description of each group of skipped tests, and how to run it.
     pub(crate) left_out: Vec<String>,
 }
 
@@ -82,7 +84,7 @@ impl Selection {
             selection.left_out.push("the exploration of the untimed model: add --long".to_owned());
         }
 
-        // Neither is free software or in Debian, so each developer decides whether to install them.
+        // Neither database is free software or packaged by Debian, so each developer decides whether to install them.
         if tier.is_complete {
             dynamodb::program()?;
             mongodb::program()?;
@@ -108,7 +110,7 @@ impl Selection {
         }
 
         for (age, release) in RELEASES.iter().rev().enumerate() {
-            let what = format!("the tests beside release {}", release.version);
+            let what = format!("the compatibility tests with release {}", release.version);
             if age > 0 && !tier.is_long {
                 selection.skip(&release.module(), &format!("{what}: add --long"));
             } else if tier.is_complete || release.is_available() {
@@ -129,7 +131,8 @@ impl Selection {
         self.left_out.push(explanation.to_owned());
     }
 
-    /// Builds and runs the tests. `meanwhile` runs beside all but the timed ones. A failure does not stop the others.
+    /// Builds and runs the tests. `meanwhile` runs in parallel with all but the timed tests. A failing step does not
+    /// stop the others.
     pub(crate) fn run(&self, meanwhile: impl FnOnce() -> Result<(), Failed> + Send) -> Result<(), Failed> {
         let (untimed, meanwhile) = thread::scope(|scope| {
             let meanwhile = scope.spawn(meanwhile);
@@ -150,12 +153,12 @@ impl Selection {
         self.cargo_test("build of the unit tests", BACKGROUND, &[&["--no-run"], &self.quick()[..]].concat(), &[])
     }
 
-    /// The options that select the unit and quick tests.
+    /// Returns the cargo options that select the unit and quick tests.
     fn quick(&self) -> Vec<&'static str> {
         let mut options = vec!["--lib", "--bins"];
         if self.tier.skips_quick {
             options.extend(ALREADY_TESTED.iter().flat_map(|name| ["--exclude", name]));
-            // `--all-features` does not apply to an excluded package, and without this it would be built again.
+            // `--all-features` does not apply to an excluded package. Without this feature, `tenure` would be rebuilt.
             options.extend(["--features", "tenure/mongodb"]);
         } else {
             options.extend(binaries(QUICK));
@@ -167,7 +170,7 @@ impl Selection {
         let quick = self.cargo_test("unit and quick tests", 0, &self.quick(), &[]);
         let documentation = self.cargo_test("documentation tests", 0, &["--doc"], &[]);
 
-        // A cluster test mostly waits for sessions and timeouts, so more of them than there are cores can run at once.
+        // Cluster tests mostly wait for sessions and timeouts, so run more of them at once than there are cores.
         let cores = thread::available_parallelism().map_or(1, usize::from);
         let threads = format!("--test-threads={}", cores + 1);
         let exhaustive = if self.tier.is_long { &[] } else { EXHAUSTIVE };
@@ -206,7 +209,7 @@ fn binaries<'n>(names: &[&'n str]) -> Vec<&'n str> {
     names.iter().flat_map(|name| ["--test", name]).collect()
 }
 
-/// Runs the cluster tests with this in their names, one at a time and with their output.
+/// Runs the cluster tests whose names contain `filter`, one at a time, and shows their output.
 pub(crate) fn show(step: &str, filter: &str, env: &[(&str, &str)]) -> Result<(), Failed> {
     let harness = ["--test", CLUSTER[0], "--", "--test-threads=1", "--nocapture", filter];
     run_with(step, "cargo", &[&["test", "--profile", PROFILE], EVERYTHING, &harness].concat(), env)
@@ -230,7 +233,7 @@ mod tests {
 
     #[test]
     fn a_package_whose_unit_tests_are_not_repeated_has_none_behind_a_feature() {
-        // Split, so that this file does not match itself.
+        // Split the patterns so that this file does not match them itself.
         let (gate, test) = (concat!("feature", " = \""), concat!("cfg(", "test)"));
         for name in ALREADY_TESTED {
             let dir = match *name {
@@ -249,7 +252,7 @@ mod tests {
         }
     }
 
-    /// A binary with any other name would be run by no tier.
+    /// A test binary with any other name would not be run by any tier.
     #[test]
     fn every_crate_has_at_most_two_integration_test_binaries_and_each_belongs_to_a_tier() {
         let manifest: toml::Table = fs::read_to_string(Path::new(root()).join("Cargo.toml")).unwrap().parse().unwrap();

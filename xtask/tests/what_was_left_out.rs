@@ -1,8 +1,8 @@
-//! Ends a plain `cargo test` by saying what it did not run. This is a notice, not a test. Cargo runs it last because it
-//! sorts by package and then by binary.
+//! Prints, at the end of a plain `cargo test`, which tests were not run. This is a notice, not a test. Cargo runs it
+//! last because it sorts by package and then by binary.
 
 fn main() {
-    // Arguments mean a filter or a listing, and then the notice would be noise.
+    // Arguments mean that the user is filtering or listing tests, in which case the notice would be noise.
     if std::env::args().skip(1).any(|argument| !["-q", "--quiet"].contains(&argument.as_str())) {
         return;
     }

@@ -1,19 +1,21 @@
-//! Which inputs are kept with the sources: those that reach most for their length.
+//! Chooses the fuzz inputs to check in: those with the most coverage for their length.
 
 use std::path::PathBuf;
 
-/// For each target, so many bytes and so many inputs are kept.
+/// Maximum total size of the checked-in inputs of one target, in bytes.
 const BYTES: usize = 8 * 1024;
 const FILES: usize = 32;
-/// What an input costs besides its length, so that both of these are used up at about the same time.
+/// The fixed cost of an input in addition to its length, so that the size limit and the file limit are reached at about
+/// the same time.
 const FILE_COST: usize = BYTES / FILES;
 
-/// An input, and what it reaches.
+/// A fuzz input and its coverage.
 #[derive(Debug)]
 pub(super) struct Input {
     pub(super) path: PathBuf,
     length: usize,
-    /// Each once, in order: there are thousands, of thousands of inputs.
+    /// The covered edges, sorted and without duplicates. A vector saves memory, as there are thousands of edges for
+    /// each of thousands of inputs.
     edges: Vec<u32>,
 }
 
@@ -23,9 +25,8 @@ impl Input {
     }
 }
 
-/// Reads what libFuzzer wrote down while it merged (its control file): two counts, the names of the files,
-/// and then for each of them a line with its length and a line with what it reached. An input that did
-/// not get to its end has only the first of the two, and is left out.
+/// Parses libFuzzer's merge control file. It contains two counts, the file names, and then for each file a line with
+/// its length and a line with its coverage. An input that did not finish has only the first line and is skipped.
 pub(super) fn read(control: &str) -> Vec<Input> {
     let mut lines = control.lines();
     let count = lines.next().and_then(|count| count.parse().ok()).unwrap_or(0);
@@ -37,7 +38,7 @@ pub(super) fn read(control: &str) -> Vec<Input> {
         let mut numbers = words.filter_map(|word| word.parse::<u32>().ok());
         match (kind, number.and_then(|number| names.get(number))) {
             (Some("STARTED"), _) => length = numbers.next().unwrap_or(0) as usize,
-            // Each edge has eight features, by how often it was passed; they come in order.
+            // Each edge has eight features, one for each range of hit counts. The features are sorted.
             (Some("FT"), Some(name)) => {
                 let mut edges: Vec<u32> = numbers.map(|feature| feature / 8).collect();
                 edges.dedup();
@@ -49,8 +50,8 @@ pub(super) fn read(control: &str) -> Vec<Input> {
     inputs
 }
 
-/// Chooses, one after another, the input that reaches most that is new for what it costs. What is `known`
-/// need not be reached again.
+/// Greedily chooses the inputs that add the most new coverage for their cost. Edges that the `known` inputs cover do
+/// not count as new.
 pub(super) fn choose(inputs: Vec<Input>, known: &[Input]) -> Vec<PathBuf> {
     let end = inputs.iter().chain(known).filter_map(|input| input.edges.last()).max().map_or(0, |last| last + 1);
     let mut is_known = vec![false; end as usize];
@@ -61,7 +62,7 @@ pub(super) fn choose(inputs: Vec<Input>, known: &[Input]) -> Vec<PathBuf> {
             input.edges.retain(|edge| !is_known[*edge as usize]);
             !input.edges.is_empty() && input.length <= room
         });
-        // In whole numbers, so that it is the same everywhere; the first of equals.
+        // Use integer arithmetic so that the result is the same on every machine. Ties go to the first input.
         let worth = |input: &Input| input.edges.len() * 1_000_000 / (input.length + FILE_COST);
         let Some(best) = (0..left.len()).rev().max_by_key(|n| worth(&left[*n])) else { break };
         let best = left.remove(best);

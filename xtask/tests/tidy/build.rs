@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, fs, process::Command};
 
 use crate::sources::root;
 
-/// Each library with its features, as cargo resolves them for these options.
+/// Returns each library with its features, as cargo resolves them for these options.
 fn libraries(options: &[&str]) -> BTreeSet<String> {
     let mut cargo = Command::new(env!("CARGO"));
     cargo.args(["tree", "--locked", "--prefix=none", "--no-dedupe", "--format={p} [{f}]"]).args(options);

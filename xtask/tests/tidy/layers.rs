@@ -1,4 +1,4 @@
-//! The rules of ARCHITECTURE.md about what may depend on what.
+//! Enforces the dependency rules in ARCHITECTURE.md.
 
 use std::{collections::BTreeSet, fs};
 
@@ -13,13 +13,21 @@ fn dependencies(of: &str) -> BTreeSet<String> {
 #[test]
 fn the_arrows_between_crates_are_the_ones_of_the_architecture() {
     let ours = |of: &str| -> Vec<String> { dependencies(of).into_iter().filter(|d| d.starts_with("tenure")).collect() };
-    assert_eq!(ours("crates/core"), [""; 0], "core knows nothing of ours");
-    assert_eq!(ours("crates/store"), [""; 0], "the store can be judged alone");
-    assert_eq!(ours("crates/store-embedded"), ["tenure-store"], "no engine leans on another");
-    assert_eq!(ours("crates/aws"), [""; 0], "sources and the store both build on it, and may not meet there");
-    assert_eq!(ours("crates/store-journal"), ["tenure-aws", "tenure-store"], "no engine leans on another");
+    assert_eq!(ours("crates/core"), [""; 0], "core must not depend on any of our crates");
+    assert_eq!(ours("crates/store"), [""; 0], "the store must be testable on its own");
+    assert_eq!(ours("crates/store-embedded"), ["tenure-store"], "store engines must not depend on each other");
+    assert_eq!(
+        ours("crates/aws"),
+        [""; 0],
+        "connectors and the store both use the aws crate, so it must not depend on either"
+    );
+    assert_eq!(
+        ours("crates/store-journal"),
+        ["tenure-aws", "tenure-store"],
+        "store engines must not depend on each other"
+    );
     assert_eq!(ours("crates/connect"), ["tenure-aws", "tenure-core"], "a connector cannot write cluster state");
-    assert_eq!(ours("crates/fleet"), ["tenure-connect", "tenure-core"], "it knows nodes as processes only");
+    assert_eq!(ours("crates/fleet"), ["tenure-connect", "tenure-core"], "fleet must only run nodes as processes");
 }
 
 #[test]
@@ -27,7 +35,10 @@ fn core_has_no_runtime_clock_socket_or_dice_in_its_manifest() {
     let allowed: BTreeSet<String> =
         ["indexmap", "percent-encoding", "schemars", "serde", "serde_json"].map(String::from).into();
     let extra: Vec<_> = dependencies("crates/core").difference(&allowed).cloned().collect();
-    assert!(extra.is_empty(), "{extra:?}: thinking stays testable only if it cannot do anything else");
+    assert!(
+        extra.is_empty(),
+        "{extra:?}: core must stay free of I/O, clocks and randomness so that it remains testable"
+    );
 }
 
 #[test]
@@ -38,8 +49,8 @@ fn thinking_does_not_ask_the_world() {
         ("std::net", "return an Effect"),
         ("std::fs", "return an Effect"),
         ("std::thread", "return an Effect"),
-        ("println!", "the effect is the log line"),
-        ("async fn", "a decision does not wait"),
+        ("println!", "return an Effect; effects are logged"),
+        ("async fn", "core logic must be synchronous"),
     ]);
 }
 
@@ -47,8 +58,8 @@ fn thinking_does_not_ask_the_world() {
 fn the_pipeline_and_the_committer_are_free_of_a_runtime() {
     Rule::within(&["crates/connect/src/pipeline", "crates/connect/src/sink/committer/", "crates/connect/src/codec/"])
         .refuse(&[
-            ("tokio", "await only what you are handed, so that the simulator can poll the same code"),
-            ("Instant::now", "ask the World"),
+            ("tokio", "await only futures that are passed in, so that the simulator can poll the same code"),
+            ("Instant::now", "get the time from the World"),
         ]);
 }
 
@@ -68,28 +79,28 @@ fn the_shells_that_the_simulator_drives_are_free_of_a_runtime() {
     ]
     .map(|module| format!("crates/tenure/src/runtime/{module}"));
     Rule::within(&["crates/tenure/src/runtime/"]).except(&real.each_ref().map(String::as_str)).refuse(&[
-        ("tokio::spawn", "ask the World, which the simulator can be"),
-        ("tokio::time", "ask the World, which the simulator can be"),
-        ("clock::", "ask the World, which the simulator can be"),
+        ("tokio::spawn", "use the World, so that the simulator can run this code"),
+        ("tokio::time", "use the World, so that the simulator can run this code"),
+        ("clock::", "use the World, so that the simulator can run this code"),
     ]);
 }
 
 #[test]
 fn what_judges_a_sink_does_not_ask_it() {
     Rule::within(&["crates/tenure/src/verify/"]).except(&["crates/tenure/src/verify/databases/"]).refuse(&[
-        ("rusqlite", "facts are arguments; verify/databases asks"),
-        ("tokio", "facts are arguments; verify/databases asks"),
-        ("async fn", "a judgement does not wait"),
-        ("Instant::now", "the database's clock is a fact"),
+        ("rusqlite", "take the data as an argument; only verify/databases runs queries"),
+        ("tokio", "take the data as an argument; only verify/databases runs queries"),
+        ("async fn", "checks must be synchronous"),
+        ("Instant::now", "take the database's time as an argument"),
     ]);
 }
 
 #[test]
 fn the_store_knows_no_word_of_ours() {
     Rule::within(&["crates/store/src/"]).refuse(&[
-        ("FlowId", "bytes only"),
-        ("NodeName", "bytes only"),
-        ("coordinator", "bytes only"),
+        ("FlowId", "the store must only deal with bytes"),
+        ("NodeName", "the store must only deal with bytes"),
+        ("coordinator", "the store must only deal with bytes"),
     ]);
 }
 
@@ -98,29 +109,29 @@ fn the_command_line_and_the_api_keep_to_their_interfaces() {
     Rule::within(&["crates/tenure/src/cli/", "crates/tenure/src/cli.rs"])
         .except(&["crates/tenure/src/cli/up.rs"])
         .refuse(&[
-            ("crate::runtime", "speak the public HTTP API"),
-            ("crate::records", "speak the public HTTP API"),
-            ("tenure_store", "speak the public HTTP API"),
+            ("crate::runtime", "use the public HTTP API"),
+            ("crate::records", "use the public HTTP API"),
+            ("tenure_store", "use the public HTTP API"),
         ]);
     Rule::within(&["crates/tenure/src/api/"]).refuse(&[
-        ("crate::runtime", "ask the Backend"),
-        ("crate::records", "ask the Backend"),
-        ("tenure_store", "ask the Backend"),
+        ("crate::runtime", "go through the Backend"),
+        ("crate::records", "go through the Backend"),
+        ("tenure_store", "go through the Backend"),
     ]);
 }
 
 #[test]
 fn the_tested_code_is_the_shipped_code() {
     Rule::within(&["crates/", "sim/", "chaos/", "fuzz/"]).refuse(&[
-        ("cfg(sim)", "the simulator drives the product as it is"),
-        ("buggify", "faults belong to the simulator"),
+        ("cfg(sim)", "the simulator must run the unmodified product code"),
+        ("buggify", "inject faults in the simulator instead"),
     ]);
 }
 
 #[test]
 fn only_one_place_reads_the_clock_for_decisions() {
     Rule::within(&["crates/tenure/src/runtime/"]).except(&["crates/tenure/src/runtime/clock.rs"]).refuse(&[
-        ("Instant::now", "runtime::clock::now runs through suspension"),
+        ("Instant::now", "use runtime::clock::now, which keeps counting while the machine is suspended"),
         ("clock_gettime", "runtime::clock::now"),
     ]);
 }
@@ -128,18 +139,18 @@ fn only_one_place_reads_the_clock_for_decisions() {
 #[test]
 fn the_time_of_day_is_read_only_where_the_architecture_says() {
     let allowed = [
-        "crates/aws/",                              // signatures and credentials have dates
-        "crates/fleet/",                            // no part of a node
-        "crates/connect/src/sink/rejected_file.rs", // when a record was rejected, for people
-        "crates/connect/src/source/refusal.rs",     // `Retry-After`
-        "crates/tenure/src/calendar.rs",            // times for people, and the numbers of downtimes
-        "crates/tenure/src/cli/",                   // times for people
-        "crates/tenure/src/identity.rs",            // certificates expire on a day
-        "crates/tenure/src/identity/access.rs",     // tokens end on a day
-        "crates/tenure/src/runtime/engine.rs",      // a restore's new numbers
+        "crates/aws/",                              // Signatures and credentials contain dates.
+        "crates/fleet/",                            // This crate is not part of a node.
+        "crates/connect/src/sink/rejected_file.rs", // Rejected records are timestamped for users.
+        "crates/connect/src/source/refusal.rs",     // `Retry-After` may contain a date.
+        "crates/tenure/src/calendar.rs",            // Times shown to users, and downtime numbers.
+        "crates/tenure/src/cli/",                   // Times shown to users.
+        "crates/tenure/src/identity.rs",            // Certificates have an expiry date.
+        "crates/tenure/src/identity/access.rs",     // API tokens have an expiry date.
+        "crates/tenure/src/runtime/engine.rs",      // A restore derives new revisions from the time.
     ];
     Rule::within(&["crates/"])
         .without_tests()
         .except(&allowed)
-        .refuse(&[("SystemTime::now", "the clocks of machines disagree; measure a span with runtime::clock")]);
+        .refuse(&[("SystemTime::now", "wall clocks differ between machines; measure durations with runtime::clock")]);
 }

@@ -1,4 +1,4 @@
-//! The project's conventions as tests, each rule with its reason.
+//! Tests that enforce the project's conventions. Each rule states its reason.
 
 mod build;
 mod layers;

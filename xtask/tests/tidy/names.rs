@@ -7,32 +7,32 @@ use crate::{
     sources::{product, sources},
 };
 
-/// Names that several modules may publish, and what they say there.
+/// Public type names that several modules may define, and what each name means.
 const SHARED: [(&str, &str); 9] = [
-    ("Effect", "what a state machine asks its shell to do"),
-    ("Input", "what a state machine is told"),
-    ("Position", "where a feed goes on: in the document, and in a record"),
+    ("Effect", "an action that a state machine asks its caller to perform"),
+    ("Input", "an event passed to a state machine"),
+    ("Position", "where a feed resumes: in the flow document, and in a record"),
     ("Postgres", "the sink, the store's driver, the tests' server"),
-    ("Revision", "the store's, and core's copy of it: neither knows the other"),
-    ("Settings", "what may be tuned in a part"),
-    ("Setup", "what a part is started with"),
-    ("Source", "where data comes from: in the document, and what is opened for it"),
-    ("Value", "what a record holds: in the store, and in a document"),
+    ("Revision", "the store's type and core's copy of it, since neither crate depends on the other"),
+    ("Settings", "the tunable settings of a component"),
+    ("Setup", "the values that a component is started with"),
+    ("Source", "where data comes from: in the flow document, and the opened connection"),
+    ("Value", "the content of a record: in the store, and in a document"),
 ];
 
-/// Whether it is public, and the name of the type that a line defines.
+/// If `line` defines a type, returns whether the type is public, and its name.
 fn defined(line: &str) -> Option<(bool, &str)> {
     let line = line.trim_start();
     let rest = ["pub ", "pub(crate) ", "pub(super) ", ""].into_iter().find_map(|it| line.strip_prefix(it))?;
     let (kind, rest) = rest.split_once(' ')?;
     let name = rest.split(|c: char| !c.is_alphanumeric()).next()?;
     let is_public = line.starts_with("pub ");
-    // A private `type` is mostly an associated one, whose name is its trait's.
+    // A private `type` is usually an associated type, whose name is dictated by its trait.
     (matches!(kind, "struct" | "enum" | "trait") || kind == "type" && line.starts_with("pub"))
         .then_some((is_public, name))
 }
 
-/// The names of the product's types that several files define, and those files.
+/// Returns the type names that are defined in more than one product file, with those files.
 fn defined_twice(counts: impl Fn(bool, &str) -> bool) -> BTreeMap<String, BTreeSet<String>> {
     let mut found: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for (path, text) in sources().iter().filter(|(path, _)| path.starts_with("crates/") && path.contains("/src/")) {
@@ -56,15 +56,15 @@ fn one_type_name_says_one_thing() {
 fn a_word_that_fits_anything_names_one_type_even_in_private() {
     let vague = ["Answer", "Change", "Cluster", "Order", "Place", "Seen", "Stage"];
     let several = defined_twice(|_, name| vague.contains(&name));
-    assert!(several.is_empty(), "{several:#?}: say whose, or of what");
+    assert!(several.is_empty(), "{several:#?}: use a more specific name");
 }
 
 #[test]
 fn no_type_is_named_by_a_metaphor() {
     Rule::within(&["crates/", "sim/", "chaos/", "fuzz/"]).refuse(&[
-        ("Door", "say handle, endpoint or backend"),
-        ("Desk", "say what it does"),
-        ("Picture", "say cluster state, snapshot or image"),
+        ("Door", "use handle, endpoint or backend"),
+        ("Desk", "name the type after what it does"),
+        ("Picture", "use cluster state, snapshot or image"),
     ]);
     let metaphors = [
         "Aside", "Deed", "Drive", "Duty", "Ear", "Home", "Keeper", "Life", "Look", "Motion", "News", "Pulse", "Rooms",
@@ -72,7 +72,7 @@ fn no_type_is_named_by_a_metaphor() {
     ];
     for (path, text) in sources().iter().filter(|(path, _)| path.starts_with("crates/") && path.contains("/src/")) {
         let named = text.lines().filter_map(defined).find(|(_, name)| metaphors.contains(name));
-        assert_eq!(named, None, "{path}: take the field's word");
+        assert_eq!(named, None, "{path}: use the standard technical term");
     }
 }
 
@@ -84,5 +84,5 @@ fn no_file_is_named_after_nothing() {
         .map(|(path, _)| path)
         .filter(|path| path.split('/').any(|part| nothing.contains(&part.trim_end_matches(".rs"))))
         .collect();
-    assert!(bad.is_empty(), "{bad:?}: a name that can hold anything has no story");
+    assert!(bad.is_empty(), "{bad:?}: name the file after what it contains");
 }

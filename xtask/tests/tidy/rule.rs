@@ -1,4 +1,4 @@
-//! A rule that forbids words in some files.
+//! A lint rule that forbids certain words in a set of files.
 
 use crate::sources::{from_crate_root, imports, product, sources};
 
@@ -6,17 +6,17 @@ use crate::sources::{from_crate_root, imports, product, sources};
 pub(crate) struct Rule(Vec<(String, String)>);
 
 impl Rule {
-    /// The files whose paths begin with one of these, except files of unit tests.
+    /// Selects the files whose paths start with one of the prefixes, except for unit test files.
     ///
     /// # Panics
-    /// If a prefix matches no file. Otherwise, moving a directory would turn its rules off unnoticed.
+    /// Panics if a prefix matches no file. Otherwise, moving a directory would silently disable its rules.
     pub(crate) fn within(prefixes: &[&str]) -> Rule {
         let mut files = sources();
         files.retain(|(path, _)| !path.ends_with("tests.rs"));
         Rule(files).keeping(prefixes, true)
     }
 
-    /// Exempts the files whose paths begin with one of these. Each prefix must match a file, too.
+    /// Exempts the files whose paths start with one of the prefixes. Each prefix must match a file.
     pub(crate) fn except(self, prefixes: &[&str]) -> Rule {
         self.keeping(prefixes, false)
     }
@@ -35,7 +35,8 @@ impl Rule {
         self
     }
 
-    /// Fails if the code, or a path that it imports, contains one of the words. Each word comes with what to do instead.
+    /// Fails if the code, or a path that it imports, contains one of the words. Each word is paired with advice on what
+    /// to do instead.
     pub(crate) fn refuse(&self, words: &[(&str, &str)]) {
         assert!(!self.0.is_empty(), "the rule matches no file");
         let violations = self.violations(words);
@@ -62,7 +63,7 @@ impl Rule {
 
 fn is_refused(code: &str) -> bool {
     let rule = Rule(vec![("crates/tenure/src/api/flows.rs".to_owned(), code.to_owned())]);
-    !rule.violations(&[("crate::runtime", "ask the Backend")]).is_empty()
+    !rule.violations(&[("crate::runtime", "go through the Backend")]).is_empty()
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The project's Rust files, and what they import.
+//! Lists the project's Rust files and their imports.
 
 use std::{
     fs,
@@ -9,7 +9,7 @@ pub(crate) fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-/// Every Rust file of ours, as (path from the root, text).
+/// Returns every Rust file of the project, as (path from the root, text).
 pub(crate) fn sources() -> Vec<(String, String)> {
     let mut found = Vec::new();
     for top in ["crates", "sim", "chaos", "fuzz", "xtask"] {
@@ -31,7 +31,8 @@ fn walk(dir: &Path, found: &mut Vec<PathBuf>) {
     }
 }
 
-/// The part of a file above its unit tests. A test module in a file of its own may be declared anywhere.
+/// Returns the part of a file above its inline unit tests. A `mod tests;` declaration does not end that part, because
+/// it may appear anywhere.
 pub(crate) fn product(text: &str) -> &str {
     let opens_a_module = |at: &usize| text[*at..].lines().nth(1).is_some_and(|line| line.ends_with("mod tests {"));
     text.match_indices("#[cfg(test)]").map(|(at, _)| at).find(opens_a_module).map_or(text, |at| &text[..at])
@@ -43,8 +44,8 @@ fn code_below_the_declaration_of_a_test_module_is_looked_at() {
     assert_eq!(product(&format!("{code}#[cfg(test)]\nmod tests {{\n}}")), code);
 }
 
-/// Each path that a file imports, with the line of its `use`. Groups are expanded, so `use a::{b, c::d}` gives `a::b`
-/// and `a::c::d`.
+/// Returns each path that a file imports, with the line number of its `use`. Groups are expanded, so `use a::{b, c::d}`
+/// gives `a::b` and `a::c::d`.
 pub(crate) fn imports(text: &str) -> Vec<(usize, String)> {
     let lines: Vec<&str> = text.lines().map(|line| line.split("//").next().unwrap().trim()).collect();
     let mut found = Vec::new();
@@ -55,7 +56,7 @@ pub(crate) fn imports(text: &str) -> Vec<(usize, String)> {
         }
         let last = index + lines[index..].iter().position(|line| line.contains(';')).unwrap_or(0);
         let statement = lines[index..=last].join(" ");
-        // The prefix of each group that is open, and the path that is being read.
+        // Track the prefix of each open group, and the path that is being parsed.
         let (mut groups, mut path) = (vec![String::new()], String::new());
         for character in statement[visibility.len() + "use ".len()..].chars() {
             let full = || format!("{}{}", groups.last().map_or("", String::as_str), path.trim());
