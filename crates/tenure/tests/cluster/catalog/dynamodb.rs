@@ -30,7 +30,7 @@ async fn a_table_of_several_pages_gives_the_same_rows() {
     let provider = Provider::new(environment, http::plain().build().unwrap());
     let client = DynamoDb::new(provider, Some("eu-west-1"), Some(&local.url())).unwrap();
     let from = json!({ "dynamodb": { "table": "feeds", "region": "eu-west-1", "endpoint": local.url() } });
-    assert_unreadable(bed, from.clone(), "table feeds: DynamoDB refuses");
+    assert_unreadable(bed, from.clone(), "table feeds: DynamoDB rejected the request");
     let table = json!({
         "TableName": "feeds", "BillingMode": "PAY_PER_REQUEST", "KeySchema": [{ "AttributeName": "feed_id", "KeyType": "HASH" }],
         "AttributeDefinitions": [{ "AttributeName": "feed_id", "AttributeType": "N" }],

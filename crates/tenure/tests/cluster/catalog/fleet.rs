@@ -88,7 +88,7 @@ async fn flows_follow_a_table_and_no_wrong_answer_stops_them() {
     people_are_heeded(bed, all).await;
     let feeds = bed.all_feeds();
     bed.close(&feeds).await;
-    says(bed, "verify --url-env PG_URL --table trades --sequence seq --per feed", 0, "nothing wrong");
+    says(bed, "verify --url-env PG_URL --table trades --sequence seq --per feed", 0, "no violations");
     an_empty_table(bed, all).await;
 }
 
@@ -124,7 +124,12 @@ async fn a_wrong_port(bed: &mut Bed, catalog: &Value, all: usize) {
     apply(bed, &wrong, "customers updated").await;
     shows(bed, json!({ "running": all - 4, "held_changes": all - 4 })).await;
     says(bed, "catalog ls", 0, &format!("{} changes", all - 4));
-    says(bed, "catalog show customers", 0, "to source.tcp.address, because these flows of a wave do not run");
+    says(
+        bed,
+        "catalog show customers",
+        0,
+        "to source.tcp.address, because these flows of the last wave are not running",
+    );
     apply(bed, catalog, "customers updated").await;
     shows(bed, json!({ "running": all, "to_change": 0 })).await;
 }
@@ -157,7 +162,12 @@ async fn an_empty_table(bed: &mut Bed, all: usize) {
     let held = shows(bed, json!({ "rows": 0, "running": all, "held_removals": all })).await;
     let approve = format!("catalog approve customers {}", held["removals"]["digest"].as_str().expect("a digest"));
     says(bed, "catalog show customers", 0, &approve);
-    says(bed, "catalog approve customers 7f3a91c2", 4, "is not what customers holds");
+    says(
+        bed,
+        "catalog approve customers 7f3a91c2",
+        4,
+        "does not match the changes that customers is waiting to have approved",
+    );
     says(bed, &approve, 0, "approved");
     disturb(bed).await;
     shows(bed, json!({ "flows": 0 })).await;

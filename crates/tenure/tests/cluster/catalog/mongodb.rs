@@ -26,7 +26,7 @@ async fn a_collection_gives_the_same_rows_and_a_new_document_runs() {
     run_from_a_file(bed, ROWS).await;
     let from =
         |url: String, collection: &str| json!({ "mongodb": { "url": { "value": url }, "collection": collection } });
-    assert_unreadable(bed, from(server.url(), "feeds"), "names no database");
+    assert_unreadable(bed, from(server.url(), "feeds"), "does not name a database");
     assert_unreadable(bed, from(server.url(), "crm.feeds"), "has no collection");
     assert_unreadable(
         bed,
@@ -36,7 +36,7 @@ async fn a_collection_gives_the_same_rows_and_a_new_document_runs() {
     assert_unreadable(
         bed,
         from(server.url().replace("//", &format!("//me:{MARKER}/@")), "crm.feeds"),
-        "encoded password",
+        "password must be percent-encoded",
     );
 
     let feeds = Client::with_uri_str(server.url()).await.unwrap().database("crm").collection("feeds");

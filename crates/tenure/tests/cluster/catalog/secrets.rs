@@ -40,7 +40,7 @@ async fn a_rows_values_arrive_encoded_whole_and_an_upstream_that_repeats_them_sh
     })
     .await;
     says(bed, "flow why c.1", 0, "403");
-    says(bed, "cluster status", 0, "their keys lie in the store in clear");
+    says(bed, "cluster status", 0, "the keys are in the store unprotected");
     assert_sealed(bed);
 
     let mut shown = becomes(bed, "/v1/flows/c.1", json!({ "id": "c.1" })).await["spec"].take();
@@ -74,11 +74,13 @@ async fn a_new_cluster_secret_and_a_new_key_restart_nothing_and_shut_the_old_sec
     own["sink"]["postgres"]["table"] = json!("own");
     write(bed, "own.json", own);
     says(bed, "apply -f own.json", 0, "1 created");
-    assert!(!tenure(bed, "cluster status").1.contains("in clear"));
+    assert!(!tenure(bed, "cluster status").1.contains("unprotected"));
     bed.even().await;
 
     let since = bed.server.now();
-    for (secrets, told) in [(format!("{new} {old}"), "are wrapped"), (new.clone(), "has changed: 1")] {
+    for (secrets, told) in
+        [(format!("{new} {old}"), "wrapped the sealing keys"), (new.clone(), "number of accepted secrets: 1")]
+    {
         write(bed, "secret", secrets);
         until(told, PATIENCE, || async { bed.fleet.plan_of(node).last_words(1000).contains(told) }).await;
     }
@@ -91,7 +93,7 @@ async fn a_new_cluster_secret_and_a_new_key_restart_nothing_and_shut_the_old_sec
 
     restart_with(bed, &old).await;
     becomes(bed, "/v1/flows/c.1", json!({ "condition": "needs_you" })).await;
-    says(bed, "cluster rekey", 4, "no TENURE_SECRET of this node opens");
+    says(bed, "cluster rekey", 4, "this node's TENURE_SECRET cannot decrypt");
     says(bed, "cluster rekey --force", 0, "0 records");
     shows(bed, json!({ "running": ROWS })).await;
     assert_sealed(bed);

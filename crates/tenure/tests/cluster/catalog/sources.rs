@@ -102,9 +102,9 @@ async fn a_web_service_gives_the_same_rows_or_none() {
     let from = http(ok(ndjson, lines(bed, Value::to_string)), None).await;
     assert_same_rows(bed, from);
     for (answer, why) in [
-        ("HTTP/1.1 503 No\r\ncontent-length: 2\r\n\r\n[]".to_owned(), "answers 503"),
+        ("HTTP/1.1 503 No\r\ncontent-length: 2\r\n\r\n[]".to_owned(), "returned 503"),
         ("HTTP/1.1 302 No\r\nlocation: /\r\n\r\n".to_owned(), "redirects are not followed"),
-        ("HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\n[]".to_owned(), "broke off"),
+        ("HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\n[]".to_owned(), "was cut off"),
         (format!("HTTP/1.1 200 OK\r\n{ndjson}\r\n{{}}\n"), "without Content-Length"),
         (ok("x-next-page: 2\r\n", &all), "one page of several"),
         (ok("", "<html>"), "not JSON"),
@@ -118,7 +118,7 @@ async fn a_web_service_gives_the_same_rows_or_none() {
         ServerConfig::builder_with_provider(ring::default_provider().into()).with_safe_default_protocol_versions();
     let config = config.unwrap().with_no_client_auth().with_single_cert(vec![own.cert.der().clone()], key).unwrap();
     let tls = Some(TlsAcceptor::from(Arc::new(config)));
-    assert_unreadable(bed, http(ok("", &all), tls.clone()).await, "TLS with 127.0.0.1");
+    assert_unreadable(bed, http(ok("", &all), tls.clone()).await, "TLS handshake with 127.0.0.1");
     let wrapped: Vec<Value> = rows(bed, ROWS).iter().map(|row| json!({ "doc": row })).collect();
     let mut from = http(ok("", json!({ "rows": wrapped })), tls).await;
     for (key, value) in [("items", "/rows"), ("item", "/doc"), ("tls_ca", &write(bed, "ca.pem", own.cert.pem()))] {
@@ -135,7 +135,7 @@ async fn an_address_out_of_reach_sees_no_connection() {
         let client = HttpClient::new(Reach::PublicAnd(vec![network.parse().unwrap()]));
         client.send(request, None).await.map(|answer| answer.status().as_u16())
     };
-    assert!(call("127.0.0.2/32").await.unwrap_err().contains("outside of the networks"));
+    assert!(call("127.0.0.2/32").await.unwrap_err().contains("outside the allowed networks"));
     assert_eq!(call("127.0.0.1/32").await, Ok(401), "the blocked request did not use up the server's only connection");
 }
 
@@ -150,19 +150,19 @@ async fn a_catalog_is_checked_read_removed_and_adopts_its_flows_again() {
     shows(bed, json!({ "running": ROWS + 1, "error": null })).await;
     let mut catalog = customers(bed, json!({ "file": { "path": path } }));
     write(bed, "other.json", catalog.to_string().replace("c.${", "d.${"));
-    says(bed, "apply -f other.json", 1, "cannot be changed");
+    says(bed, "apply -f other.json", 1, "cannot change flow.id");
     write(bed, "other.json", catalog.to_string().replacen('{', r#"{"where": {"enabeld": true},"#, 1));
     says(bed, "catalog check other.json", 1, "no row has the column enabeld");
 
-    says(bed, "catalog rm customers", 0, "its flows go on");
+    says(bed, "catalog rm customers", 0, "its flows keep running");
     let token = becomes(bed, "/v1/flows/c.1", json!({ "catalog": null, "state": "running" })).await["token"].clone();
-    says(bed, "catalog check customers.json", 1, "`adopt: true` takes it over");
+    says(bed, "catalog check customers.json", 1, "set `adopt: true` to take it over");
     says(bed, "catalog show customers", 3, "no catalog");
     catalog["adopt"] = json!(true);
     write(bed, "customers.json", catalog);
     says(bed, "apply -f customers.json", 0, "created");
     becomes(bed, "/v1/flows/c.1", json!({ "catalog": "customers", "token": token })).await;
-    says(bed, "catalog rm customers --with-flows", 0, "being removed");
+    says(bed, "catalog rm customers --with-flows", 0, "removing the catalog and its flows");
     becomes(bed, "/v1/flows", json!({ "flows": [] })).await;
     becomes(bed, "/v1/catalogs", json!({ "catalogs": [] })).await;
 }

@@ -144,8 +144,8 @@ async fn an_import_explains_bad_files_and_missing_secrets_and_can_be_repeated() 
 
     let open = Node::start().await;
     for (text, words) in [
-        (export[..export.len() / 2].to_owned(), "it is truncated"),
-        (flow.to_string(), "not a file from `tenure cluster export`"),
+        (export[..export.len() / 2].to_owned(), "the file is truncated"),
+        (flow.to_string(), "the file is not from `tenure cluster export`"),
         (export.replace("\"version\":1", "\"version\":2"), "format version 2"),
         (export.clone(), "--old-secret-file"),
     ] {
@@ -155,7 +155,7 @@ async fn an_import_explains_bad_files_and_missing_secrets_and_can_be_repeated() 
     let (_, untouched) = open.cli("cluster export");
     assert!(untouched.contains(r#""sealing":null,"catalogs":[],"flows":[]"#), "{untouched}");
     open.apply(&flow).await;
-    expect(open.cli("cluster export -f clear.json"), 0, "the keys in the export are in clear");
+    expect(open.cli("cluster export -f clear.json"), 0, "keys in the export are unprotected");
 
     // The import must fail if a different catalog has the same name, because that catalog would remove the imported
     // flows.
@@ -180,8 +180,8 @@ async fn an_import_explains_bad_files_and_missing_secrets_and_can_be_repeated() 
         target.api.call(Method::POST, "/v1/cluster/import", Some(("application/json", body))).await.expect("imported");
     };
     interrupt().await;
-    assert!(target.cli("catalog show c").1.contains("import has not finished"));
-    expect(target.cli("catalog read c"), 4, "import has not finished");
+    assert!(target.cli("catalog show c").1.contains("import of this catalog has not finished"));
+    expect(target.cli("catalog read c"), 4, "import of this catalog has not finished");
     target.api.call(Method::DELETE, "/v1/catalogs/c?with_flows=true", None).await.expect("it can be removed");
     target.until("the catalog is gone", async || target.cli("catalog show c").0 == 3).await;
     interrupt().await;
@@ -216,15 +216,15 @@ async fn an_emptied_store_is_written_back_and_a_rolled_back_one_is_reported() {
     };
 
     store.sql(&url, "TRUNCATE tenure_journal");
-    reports(&bed, "lost 10 flows and 1 catalog, which the servers have written back").await;
+    reports(&bed, "lost 10 flows and 1 catalog, which the servers have since restored").await;
     until("the same flows are in the same states", PATIENCE, async || states(&api).await == before).await;
     expect(tenure(&bed, 0, "catalog read customers"), 0, "4 rows, 4 flows");
     let read = bed.came_since(since);
     assert!([0, ROWS].iter().all(|feed| !read.contains(bed.server.name(*feed))), "a suspended flow ran: {read:?}");
     figure(format!("after TRUNCATE {} flows have the same states, 2 of them suspended", before.len()));
-    expect(tenure(&bed, 1, "cluster acknowledge"), 0, "the loss is acknowledged");
+    expect(tenure(&bed, 1, "cluster acknowledge"), 0, "the data loss is acknowledged");
     assert!(!tenure(&bed, 1, "cluster status").1.contains("acknowledge"));
-    expect(tenure(&bed, 0, "cluster acknowledge"), 0, "no loss");
+    expect(tenure(&bed, 0, "cluster acknowledge"), 0, "no data loss");
 
     for id in &suspended {
         api.tell(id, "resume").await.expect("the flow is resumed");

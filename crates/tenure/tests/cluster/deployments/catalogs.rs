@@ -90,7 +90,7 @@ async fn a_list_that_outgrows_a_page_is_read_in_full() {
     shows(&node, "catalogs/c", json!({ "rows": 8, "flows": 8, "missing": 0, "error": null })).await;
 
     fails.store(true, Ordering::Relaxed);
-    let error = format!("page 3 of {} answers 503 Service Unavailable", service.url("http"));
+    let error = format!("page 3 of {} returned 503 Service Unavailable", service.url("http"));
     shows(&node, "catalogs/c", json!({ "rows": 8, "flows": 8, "missing": 0, "error": error })).await;
 }
 
@@ -127,7 +127,7 @@ async fn a_key_with_capitals_does_not_stop_removals() {
     shows(&node, "catalogs/c", json!({ "bad_rows": 2, "flows": 2, "missing": 0 })).await;
     assert_eq!(get(&node, "flows/c.a").await["catalog"], "c", "the row A protects the flow that it resembles");
     let (_, output) = node.cli("catalog show c");
-    assert!(output.contains("${lower(key)}") && !output.contains("has no id"), "{output}");
+    assert!(output.contains("${lower(key)}") && !output.contains("has no ID"), "{output}");
 }
 
 #[tokio::test]
@@ -155,7 +155,7 @@ async fn lower_can_be_added_to_the_id_of_a_running_catalog() {
     shows(&node, "flows/c.acme-eu", json!({ "state": "running" })).await;
     assert_eq!(get(&node, "flows/c.a").await["generation"], generation);
     let (code, output) = run(&node, "apply -f", &plain);
-    assert!(code != 0 && output.contains("cannot be changed"), "{output}");
+    assert!(code != 0 && output.contains("cannot change flow.id"), "{output}");
 }
 
 #[tokio::test]

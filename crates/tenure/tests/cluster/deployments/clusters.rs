@@ -206,7 +206,7 @@ async fn fresh_servers_with_another_secret_never_bootstrap() {
     let fresh = site.plan_alike();
     site.set_secret(&fresh, NEW_SECRET);
     site.start(&fresh);
-    site.assert_blocked(&fresh, old, "another secret").await;
+    site.assert_blocked(&fresh, old, "different cluster secret").await;
 
     site.kill(&fresh);
     site.set_secret(&fresh, OLD_SECRET);

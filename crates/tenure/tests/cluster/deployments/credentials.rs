@@ -73,7 +73,7 @@ async fn the_stores_passfile_rotates_without_a_restart() {
     let store = format!("{url}?passfile={}", file.path().display());
     let node = Node::start_with(&environment(&[("TENURE_STORE", &store)]), CONFIG).await;
     rotate(&postgres, &node, &file, "*:*:*:tenure:sec\\:ond\n").await;
-    assert_unreadable(&node, &query(&json!({ "env": "TENURE_STORE" })), "passfile: that file is not read here");
+    assert_unreadable(&node, &query(&json!({ "env": "TENURE_STORE" })), "passfile: it is supported only for the store");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -211,5 +211,5 @@ async fn iam_tokens_log_in_the_store_a_sink_a_catalog_and_verify_but_not_a_rows_
         json!({ "catalog": "c", "from": from, "secrets": ["url"], "flow": document }).to_string(),
     );
     let (_, output) = node.cli("catalog check catalog.json");
-    assert!(output.contains("no option but sslmode"), "{output}");
+    assert!(output.contains("no option other than sslmode"), "{output}");
 }

@@ -61,12 +61,12 @@ async fn documentdb_is_a_sink_and_is_verified_while_it_is_written() {
     let verify = "verify -f flow.json --sequence seq";
     proxy.commit_between_queries(true);
     let output = prints(&node, verify, 0, "flows that wrote during the check: f");
-    assert!(output.contains("their records are in tenure_rejected"), "{output}");
+    assert!(output.contains("their records were rejected and are in tenure_rejected"), "{output}");
     t.delete_one(doc! { "seq": 7 }).await.unwrap();
     prints(&node, verify, 1, "missing: 7");
     proxy.commit_between_queries(false);
     t.insert_one(doc! { "seq": 7 }).await.unwrap();
-    prints(&node, "verify -f flow.json --watch 2s", 0, "nothing wrong");
+    prints(&node, "verify -f flow.json --watch 2s", 0, "no violations");
 
     // When a flow is not writing, `verify` also detects missing rows at the end, as it does on a server with snapshot
     // reads.
@@ -134,7 +134,7 @@ async fn the_usual_urls_work_or_name_the_remedy() {
     };
     for (rest, code, words) in [
         (format!("feeds?{}", console(&system)), 0, "3 rows"),
-        (format!("feeds?{}", console(&other)), 5, "name the certificate authority"),
+        (format!("feeds?{}", console(&other)), 5, "set the certificate authority"),
         (format!("?{atlas}"), 1, "write mongodb://HOST/DATABASE"),
         ("feeds?authSource=%24external&authMechanism=MONGODB-AWS".to_owned(), 1, "user with a password"),
     ] {
@@ -174,7 +174,7 @@ async fn the_driver_prints_no_panic_at_shutdown() {
     // With such a short idle time, the driver has to open a new connection in the background for its last command.
     node.write("url", format!("{}/feeds?maxIdleTimeMS=1", server.url()));
     for _ in 0..100 {
-        let output = prints(&node, "verify --url-file url", 0, "nothing wrong");
+        let output = prints(&node, "verify --url-file url", 0, "no violations");
         assert!(!output.contains("panicked"), "{output}");
     }
 }

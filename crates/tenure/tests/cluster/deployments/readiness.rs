@@ -186,7 +186,7 @@ async fn the_ready_check_fails_until_the_store_is_reached_and_survives_a_later_o
     store.stop();
     let node = bed.plan("all");
     bed.fleet.start(node).expect("the process starts");
-    shows(&bed, node, "health", "the node answers").await;
+    shows(&bed, node, "health", "the node is alive").await;
     shows(&bed, node, "health --ready", &store.port().to_string()).await;
     assert_eq!(run(&bed, node, "health --ready").0, 1);
 

@@ -145,7 +145,7 @@ async fn kill_after_each_readiness(mut service: Service) {
 }
 
 async fn changed_secret(mut service: Service) {
-    service.stalls_with(("TENURE_SECRET", Some(OTHER_SECRET)), "another secret").await;
+    service.stalls_with(("TENURE_SECRET", Some(OTHER_SECRET)), "different cluster secret").await;
     service.assert_intact().await;
 }
 

@@ -33,7 +33,7 @@ async fn without_quorum_no_dead_node_is_called_leader_and_no_move_is_promised() 
     let status = shows(&bed, survivor, "cluster status", "are gone").await;
     // The status also gives the reason why a member cannot be reached.
     assert!(status.contains(&format!("cannot reach {} at", bed.fleet.name(leader))), "{status}");
-    shows(&bed, survivor, &format!("flow why {orphan}"), "only while the cluster has quorum").await;
+    shows(&bed, survivor, &format!("flow why {orphan}"), "provided that the cluster has quorum").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -42,13 +42,13 @@ async fn a_killed_node_stays_listed_as_dead_until_it_is_back() {
     bed.run_feeds(0..FEEDS).await;
     bed.kill(1);
     bed.end(2, Signal::TERM).await;
-    let nodes = shows(&bed, 0, "node ls", "dead").await;
-    assert!(nodes.lines().any(|line| line.contains("n2") && line.contains("dead")), "{nodes}");
+    let nodes = shows(&bed, 0, "node ls", "gone").await;
+    assert!(nodes.lines().any(|line| line.contains("n2") && line.contains("gone")), "{nodes}");
     assert!(!nodes.contains("n3"), "a node that was stopped is not dead:\n{nodes}");
-    shows(&bed, 0, "cluster status", "dead nodes").await;
+    shows(&bed, 0, "cluster status", "gone nodes").await;
 
     bed.start(1).await;
-    until("the node is live again", PATIENCE, || async { !run(&bed, 0, "node ls").1.contains("dead") }).await;
+    until("the node is live again", PATIENCE, || async { !run(&bed, 0, "node ls").1.contains("gone") }).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -71,7 +71,7 @@ async fn a_certificate_near_its_end_is_reported_until_it_is_renewed() {
     set_variable(&mut bed, node, "TENURE_SECRET", Some(SECRET));
     bed.start(node).await;
 
-    shows(&bed, node, "cluster status", "node n1: the certificate of --tls-cert or --tls-ca expires in less than")
+    shows(&bed, node, "cluster status", "node n1: the certificate in --tls-cert or --tls-ca expires in less than")
         .await;
     let expiry = bed.fleet.api(node).metric("tenure_certificate_expiry_timestamp_seconds").await.expect("metrics");
     let now = SystemTime::UNIX_EPOCH.elapsed().expect("the time").as_secs_f64();

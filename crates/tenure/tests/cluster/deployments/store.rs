@@ -197,7 +197,9 @@ async fn a_server_with_another_secret_waits_while_the_old_servers_run() {
     until("/readyz names the cause and the fix", PATIENCE, || async {
         let Ok(response) = client.get(&url).send().await else { return false };
         assert!(!response.status().is_success(), "a server with another secret is ready");
-        response.text().await.is_ok_and(|text| text.contains("another secret") && text.contains("NEW OLD"))
+        response.text().await.is_ok_and(|text| {
+            text.contains("secret differs from that of the running server") && text.contains("NEW OLD")
+        })
     })
     .await;
 

@@ -146,7 +146,7 @@ async fn a_silent_service_is_offered_for_its_ttl_and_then_said_to_be_silent() {
     let start = Instant::now();
     all.advertise(0, "files", &json!({ "url": "http://files.example", "serves": ["/data"], "ttl": "10s" })).await;
     all.all_say("/data", "307").await;
-    all.all_say("/data", "files serves it; last heard").await;
+    all.all_say("/data", "files serves this path but is unavailable: last advertised").await;
     assert!(start.elapsed() >= Duration::from_secs(10) && all.tenure("director ads").contains("silent"));
     figure(format!("307, and after {:.1?}: {}", start.elapsed(), all.ask(1, "/data").await));
 }
@@ -175,12 +175,12 @@ async fn a_downtime_outlives_all_directors_and_its_end_one_that_was_off() {
 async fn what_is_wrong_with_an_ad_is_named() {
     let all = Federation::planned(1).started().await;
     for (field, value, words) in [
-        ("tll", json!("1m"), "has no field"),
+        ("tll", json!("1m"), "unknown field"),
         ("ttl", json!(30), "write 30s"),
-        ("ttl", json!("1h"), "10s to 10m"),
-        ("url", json!("files:9000"), "is no URL"),
-        ("url", json!(all.urls[0]), "circles"),
-        ("serves", json!(["/v1/x"]), "directors answer /v1"),
+        ("ttl", json!("1h"), "not between 10s and 10m"),
+        ("url", json!("files:9000"), "is not a valid URL"),
+        ("url", json!(all.urls[0]), "redirect loop"),
+        ("serves", json!(["/v1/x"]), "/v1 is reserved for the directors"),
     ] {
         let mut wrong = ad("files", "/data");
         wrong[field] = value;

@@ -34,7 +34,7 @@ async fn flows_are_found_without_a_quorum_and_without_any_server() {
     (0..2).for_each(|node| bed.fleet.freeze(node).unwrap());
     (0..2).for_each(|node| _ = bed.kill(node));
     for dead in 0..2 {
-        all.all_say(&locate(dead), "last heard").await;
+        all.all_say(&locate(dead), "last advertised").await;
         until("the surviving server returns 503 for the dead node's flow", PATIENCE, async || {
             get(apis[2].clone() + &locate(dead)).await.starts_with("503")
         })
@@ -51,7 +51,7 @@ async fn flows_are_found_without_a_quorum_and_without_any_server() {
     bed.fleet.freeze(2).unwrap();
     assert!(get(home(3)).await.starts_with("200"), "the worker does not wait for a server that hangs");
     bed.kill(2);
-    all.all_say(&locate(2), "last heard").await;
+    all.all_say(&locate(2), "last advertised").await;
     assert!(all.ask(1, &locate(3)).await.starts_with(&format!("307 {}", home(3))));
     let own = get(home(3)).await;
     assert!(own.starts_with("200") && own.contains(r#""state":"running""#), "{own}");

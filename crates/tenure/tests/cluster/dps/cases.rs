@@ -149,12 +149,12 @@ async fn repeats_change_nothing_and_wrong_calls_are_named() {
     bed.start(0).await;
     assert_eq!(plane.ok(0, "start", &start).await, first);
     for (path, message, status, words) in [
-        ("start", with("datasetId", json!("other")), 409, "other content"),
-        ("start", with("dataFlowId", json!(7)), 400, "dataFlowId must be a text"),
-        ("start", json!([]), 400, "no JSON object"),
+        ("start", with("datasetId", json!("other")), 409, "different content"),
+        ("start", with("dataFlowId", json!(7)), 400, "dataFlowId must be a string"),
+        ("start", json!([]), 400, "not a JSON object"),
         ("t/resume", json!({}), 409, "is TERMINATED"),
         ("u/status", json!({}), 404, "no transfer"),
-        ("../../dataflows/t/status", json!({}), 404, "no such call"),
+        ("../../dataflows/t/status", json!({}), 404, "no such route"),
     ] {
         let said = plane.call(0, path, &message).await;
         assert!(said.0 == status && said.1.to_string().contains(words), "{path}: {said:?}");

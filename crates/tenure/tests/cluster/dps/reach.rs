@@ -21,10 +21,10 @@ async fn no_address_out_of_a_message_is_called_outside_reach() {
     for (message, at, value, words) in [
         (&start, endpoint, json!(format!("http://{}/v1/flows", api.address())), "own API"),
         (&start, endpoint, json!(plane.urls[0].0), "own API"),
-        (&start, endpoint, json!(unlisted.url), "out of reach"),
-        (&start, endpoint, json!(unlisted.url.replace("http", "https")), "out of reach"),
-        (&start, endpoint, json!(unlisted.url.replace("127.0.0.2", "[::ffff:127.0.0.2]")), "out of reach"),
-        (&finite, "/callbackAddress", json!(unlisted.url), "out of reach"),
+        (&start, endpoint, json!(unlisted.url), "is not allowed; use https"),
+        (&start, endpoint, json!(unlisted.url.replace("http", "https")), "is not allowed; use https"),
+        (&start, endpoint, json!(unlisted.url.replace("127.0.0.2", "[::ffff:127.0.0.2]")), "is not allowed; use https"),
+        (&finite, "/callbackAddress", json!(unlisted.url), "is not allowed; use https"),
         (&start, "/metadata", json!({ "topic": "a\nQUIT" }), "control character"),
         (&start, "/metadata", json!({}), "\"topic\""),
     ] {

@@ -64,6 +64,6 @@ async fn explain_finds_the_position_in_a_header() {
         let source = json!({ kind: { "url": url, "headers": { "x-from": "{position|0}" } } });
         node.write("flow.json", flow(source, json!({ "position": "/seq" }), json!({})).to_string());
         let (_, output) = node.cli("explain flow.json");
-        assert!(output.contains("exactly once") && !output.contains("is not told"), "{output}");
+        assert!(output.contains("exactly once") && !output.contains("does not send its position"), "{output}");
     }
 }

@@ -33,7 +33,7 @@ async fn an_array_without_each_is_rejected_and_is_no_row_of_nulls() {
     let node = Node::running(&flow(ingest(), json!({}), json!({ "a": "/a" }))).await;
     assert_eq!(node.post(r#"[{"a":1},{"a":2}]"#).await.0, 204);
     assert_eq!(node.select("a", "t"), [""; 0]);
-    assert!(node.rejected()[0].ends_with(r#"`each: ""`: [{"a":1},{"a":2}]"#), "{:?}", node.rejected());
+    assert!(node.rejected()[0].ends_with(r#"`each: ""` in the codec: [{"a":1},{"a":2}]"#), "{:?}", node.rejected());
 }
 
 #[tokio::test]

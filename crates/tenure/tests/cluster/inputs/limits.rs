@@ -36,7 +36,7 @@ async fn a_message_whose_rows_would_fill_the_memory_is_rejected() {
     let upstream = Upstream::sending(format!("{message}\n{{\"m\":\"y\",\"r\":[2]}}\n"));
     let node = Node::running(&flow(upstream.tcp(), json!({ "each": "/r" }), json!({ "a": "", "m": "^/m" }))).await;
     assert_eq!(node.rows("a", 1).await[0], "2");
-    assert!(node.rejected()[0].starts_with("the rows of this message would take more than"));
+    assert!(node.rejected()[0].starts_with("the rows of this message would use more than"));
     assert!(node.peak_memory() < 300, "{} MiB", node.peak_memory());
 }
 
@@ -48,7 +48,7 @@ async fn a_long_template_cannot_multiply_a_list_into_gigabytes() {
     catalog["flow"]["source"] = json!({ "tcp": { "address": "127.0.0.1:1", "hello": "x".repeat(200_000) } });
     node.write("catalog.json", catalog.to_string());
     let (_, output) = node.cli("catalog check catalog.json");
-    assert!(output.contains("more than 160 MiB"), "{output:.500}");
+    assert!(output.contains("exceed 160 MiB"), "{output:.500}");
 }
 
 #[tokio::test]

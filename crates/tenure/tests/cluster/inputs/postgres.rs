@@ -123,7 +123,7 @@ async fn sslrootcert_is_the_only_authority_that_counts() {
     std::fs::write(&system, &issuer).unwrap();
     let node = Node::start_with(&[("SSL_CERT_FILE", system.path().to_str().unwrap())], "").await;
     apply_verifying(&node, &postgres, &stranger).await;
-    node.reports("comes from nobody who is trusted here").await;
+    node.reports("was not issued by a trusted CA").await;
 
     let node = Node::start().await;
     apply_verifying(&node, &postgres, &issuer).await;
@@ -134,5 +134,5 @@ async fn sslrootcert_is_the_only_authority_that_counts() {
 async fn an_expired_authority_is_not_trusted() {
     let ((postgres, expired), node) = (with_authority(2020), Node::start().await);
     apply_verifying(&node, &postgres, &expired).await;
-    node.reports("has expired, or is not valid yet").await;
+    node.reports("has expired or is not valid yet").await;
 }

@@ -112,7 +112,7 @@ async fn columns_are_found_in_any_letter_case_and_a_missing_one_is_named() {
 async fn windows_1252_is_read_and_a_nul_is_named() {
     let node = Node::start().await;
     assert_eq!(flows_of(&node, "rows.csv", b"id,name\n1,M\xfcller\n2,\x84Fu\xdf\x93\n"), ["c.1 Müller", "c.2 „Fuß“"]);
-    assert_refused(&node, "rows.csv", "id,name\n1,a\0", "line 2 holds a NUL");
+    assert_refused(&node, "rows.csv", "id,name\n1,a\0", "line 2 contains a NUL");
 }
 
 #[tokio::test]
