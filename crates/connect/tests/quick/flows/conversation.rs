@@ -275,7 +275,7 @@ async fn both_ends_may_show_certificates_that_vouch_for_themselves() {
     });
     let mut tcp = json!({ "tcp": { "address": address, "tls": true, "tls_ca": ca } });
     let (_, reason) = drain(&mut *open(&sources(), &tcp.to_string(), None).await.unwrap()).await;
-    assert!(reason.detail.contains("give tls_cert"), "{reason}");
+    assert!(reason.detail.contains("set tls_cert"), "{reason}");
     tcp["tcp"]["tls_cert"] = client_file.into();
     tcp["tcp"]["tls_key"] = client_key.into();
     let (got, _) = drain(&mut *open(&sources(), &tcp.to_string(), None).await.unwrap()).await;

@@ -122,7 +122,7 @@ async fn a_connection_that_breaks_is_told_from_one_that_ends() {
     drop(stream);
     let (_, reason) = drain(&mut *source).await;
     assert_eq!(reason.code, Code::SourceClosed);
-    assert!(reason.detail.contains("broke"), "{reason}");
+    assert!(reason.detail.contains(&format!("the connection to {address} failed")), "{reason}");
 }
 
 // TLS

@@ -110,7 +110,7 @@ async fn a_table_that_refuses_record_after_record_stops_its_flow() {
         // The count of rejections carries over to a new attempt.
         let sink = file.handle(&sinks, "f");
         let Written::Failed(reason) = write(&sink, &g, 100, rows([100])).await else { panic!() };
-        assert!(reason.detail.contains("refuses record after record, 100 by now"), "{reason}");
+        assert!(reason.detail.contains("has rejected 100 consecutive records"), "{reason}");
     }
     file.run("DROP TABLE t; CREATE TABLE t (n INTEGER)");
     assert_eq!(write(&sink, &g, 100, rows([100])).await, settled(1, 0));

@@ -47,7 +47,7 @@ async fn after_a_file_was_deleted_its_flows_go_on_in_a_new_one() {
     }
     let Written::Failed(reason) = write(&sink, &g, 2, at("4", rows(3..4))).await else { panic!() };
     assert_eq!(reason.code, Code::SinkRefuses);
-    assert!(reason.detail.contains("the next claim makes a new one"), "{reason}");
+    assert!(reason.detail.contains("the next claim recreates it"), "{reason}");
     assert_eq!(sink.claim(&g).await, claimed(0, None), "the new file is empty");
     assert_eq!(write(&sink, &g, 1, at("4", rows(0..4))).await, settled(4, 0));
     assert_eq!(file.numbers(), [0, 1, 2, 3]);

@@ -46,7 +46,7 @@ async fn a_server_that_stops_in_the_middle_of_the_login_holds_nobody() {
     let tries = [0, 1, 10, LOGIN.len()].map(|bytes| async move {
         let server = falls_silent_after(&LOGIN[..bytes]).await;
         let told = visit(&format!("postgres://u@{server}/d?connect_timeout=1")).await.err().unwrap().detail;
-        let expected = format!("postgres {server}/d: it accepts connections and does not answer within 1s");
+        let expected = format!("postgres {server}/d: the server accepted the connection but did not respond within 1s");
         assert_eq!(told, expected, "after {bytes} bytes");
     });
     join_all(tries).await;
@@ -58,6 +58,6 @@ async fn several_silent_servers_take_less_than_twice_the_time_of_one() {
     let servers = join_all([&b""[..]; 5].map(falls_silent_after)).await;
     let start = Instant::now();
     let told = visit(&format!("postgres://u@{}/d?connect_timeout=1", servers.join(","))).await.err().unwrap().detail;
-    assert!(servers.iter().all(|server| told.contains(&format!("{server}: it accepts"))), "{told}");
+    assert!(servers.iter().all(|server| told.contains(&format!("{server}: the server accepted"))), "{told}");
     assert!(start.elapsed() < Duration::from_millis(2500), "{:?}", start.elapsed());
 }

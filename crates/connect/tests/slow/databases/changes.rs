@@ -68,7 +68,7 @@ async fn a_partition_that_is_missing_stops_its_flow_and_loses_nothing() {
         "CREATE TABLE u (LIKE t) PARTITION BY RANGE (seq); CREATE TABLE u1 PARTITION OF u FOR VALUES FROM (1) TO (11)",
     );
     let direct = Node::new("direct").run(&feed.flow("g", &url, "u1", json!({})));
-    let says = |reason: &str| reason.contains("let the sink name the partitioned table");
+    let says = |reason: &str| reason.contains("set the sink's table to the partitioned table");
     eventually("the reason suggests the partitioned table", || direct.failures().iter().any(|reason| says(reason)))
         .await;
     direct.stop().await;

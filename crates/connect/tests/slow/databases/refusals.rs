@@ -19,7 +19,7 @@ async fn a_table_that_refuses_record_after_record_stops_its_flow() {
         feed.say(json!({}));
         tokio::time::sleep(Duration::from_millis(3)).await;
     }
-    let says = |reason: &str| reason.contains("refuses record after record") && reason.contains("never");
+    let says = |reason: &str| reason.contains("consecutive records") && reason.contains("never");
     eventually("the flow stops", || running.failures().iter().any(|reason| says(reason))).await;
     let aside = || server().sql(&url, "SELECT count(*) FROM tenure_rejected").parse::<usize>().unwrap();
     assert!(aside() <= 100, "{}", aside());

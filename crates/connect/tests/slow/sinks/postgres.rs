@@ -134,7 +134,7 @@ async fn a_cell_that_its_column_cannot_hold_is_kept_aside_without_asking_the_ser
     assert_eq!(write(&sink, &g, 1, with_rejected(mixed, "torn")).await, settled(2, 2));
     assert_eq!(
         db.sql("SELECT flow, seq, error, convert_from(raw, 'UTF8'), length FROM tenure_rejected ORDER BY id"),
-        "f|1|bad|torn|4\nf|1|column n: \"one\" is not a whole number of 64 bits|{\"n\":\"one\"}|11"
+        "f|1|bad|torn|4\nf|1|column n: \"one\" is not a 64-bit integer|{\"n\":\"one\"}|11"
     );
 }
 
@@ -260,7 +260,7 @@ async fn what_a_table_cannot_promise_is_told() {
     for (table, wanted) in [
         ("CREATE UNLOGGED TABLE t (n bigint)", "ALTER TABLE t SET LOGGED"),
         (partitioned, "ALTER TABLE part SET LOGGED"),
-        (foreign, "a crash in between may lose or repeat a batch"),
+        (foreign, "a crash may lose or duplicate a batch"),
     ] {
         let db = Db::new();
         db.sql(table);
@@ -279,7 +279,7 @@ async fn a_table_that_is_there_in_another_spelling_is_not_made_a_second_time() {
     {
         let sink = open(&sinks("a/1"), &spec("f", db.table(written, json!({"n": "/n"}))));
         let Err(ClaimError::Failed(reason)) = sink.claim(&grant("f", 1, 1)).await else { panic!() };
-        assert!(reason.detail.contains(&format!("but there is {there};")), "{reason}");
+        assert!(reason.detail.contains(&format!("but {there} does;")), "{reason}");
     }
 }
 

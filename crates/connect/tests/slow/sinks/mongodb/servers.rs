@@ -27,7 +27,7 @@ async fn a_urls_mistakes_are_named_and_its_password_is_not() {
     let mistakes = [
         (format!("{}/d", alone.url()), Code::SinkRefuses, "mongod --replSet"),
         (format!("postgres://me:MARKER@{host}/d"), Code::SinkRefuses, "must start with mongodb://"),
-        (format!("mongodb://me:MARKER@{host}"), Code::SinkRefuses, "names no database"),
+        (format!("mongodb://me:MARKER@{host}"), Code::SinkRefuses, "no database is named"),
         (format!("mongodb://me:MARKER/x@{host}/d"), Code::SinkRefuses, "%2F"),
         (format!("mongodb://me:MARKER@{host}/d?replicaSets=rs0"), Code::SinkRefuses, "replicaset"),
         (format!("mongodb://me:MARKER@{host}/d"), Code::SinkRefuses, "authSource"),
