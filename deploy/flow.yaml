@@ -1,5 +1,5 @@
-# A first flow for the Helm chart and the ECS template. Replace the address with that of a host on which you run the
-# sample feed, compose/feed.py.
+# A first flow for the Helm chart and the ECS template. Run the sample feed, compose/feed.py, on a host that the nodes
+# can reach, and put that host's address in `address`.
 id: sample.acme
 source:
   tcp: { address: "feed.example.com:9001", hello: "SUBSCRIBE acme FROM {position|0}\n" }

@@ -55,7 +55,7 @@ services:
       POSTGRES_PASSWORD: ${POSTGRES_PASSWORD:?create .env as README.md describes}
     volumes: ["postgres:/var/lib/postgresql/data", "./init.sql:/docker-entrypoint-initdb.d/init.sql:ro"]
     healthcheck:
-      # Over TCP, because the temporary server that runs init.sql listens on a Unix socket only.
+      # Check over TCP, because the temporary server that runs init.sql listens on a Unix socket only.
       test: [CMD, pg_isready, --host, 127.0.0.1, --username, tenure]
       interval: 2s
       start_period: 60s

@@ -64,7 +64,7 @@ Resources:
         - { AttributeName: p, KeyType: HASH }
         - { AttributeName: "n", KeyType: RANGE }
 
-  # Retained with the table, because the sealed secrets in the table cannot be read without it.
+  # The secret is retained with the table, because it is needed to decrypt the sealed secrets in the table.
   ClusterSecret:
     Type: AWS::SecretsManager::Secret
     DeletionPolicy: Retain
@@ -73,7 +73,7 @@ Resources:
       Description: { "Fn::Sub": "TENURE_SECRET of the stack ${AWS::StackName}" }
       GenerateSecretString: { PasswordLength: 64, ExcludePunctuation: true }
 
-  # Retained so that the logs still show why a stack failed to start.
+  # The log group is retained so that the logs still show why a stack failed to start.
   LogGroup:
     Type: AWS::Logs::LogGroup
     DeletionPolicy: Retain
@@ -81,7 +81,7 @@ Resources:
     Properties:
       RetentionInDays: 30
 
-  # What ECS needs to start a task.
+  # The permissions that ECS needs to start a task.
   ExecutionRole:
     Type: AWS::IAM::Role
     Properties:
@@ -119,7 +119,7 @@ Resources:
                   - Ref: ClusterSecret
                   - Fn::If: [HasPgUrl, { Ref: PgUrlSecretArn }, { Ref: "AWS::NoValue" }]
 
-  # What a node may do: the actions that `tenure schema store dynamodb` lists.
+  # The permissions of a node. These are the actions that `tenure schema store dynamodb` lists.
   TaskRole:
     Type: AWS::IAM::Role
     Properties:
@@ -164,7 +164,7 @@ Resources:
       FromPort: 7070
       ToPort: 7071
 
-  # A DNS name for API clients. Nodes do not use it: they find each other in the table.
+  # A DNS name for API clients. Nodes do not use this name, because they find each other in the table.
   Namespace:
     Type: AWS::ServiceDiscovery::PrivateDnsNamespace
     Properties:
@@ -216,7 +216,7 @@ Resources:
           Secrets:
             - { Name: TENURE_SECRET, ValueFrom: { Ref: ClusterSecret } }
             - Fn::If: [HasPgUrl, { Name: PG_URL, ValueFrom: { Ref: PgUrlSecretArn } }, { Ref: "AWS::NoValue" }]
-          # Passes once the node has been ready, and keeps passing through an outage of the store.
+          # The check passes once the node has become ready, and keeps passing during an outage of the store.
           HealthCheck:
             Command: [CMD, tenure, health, --ready]
             Interval: 10

@@ -1,5 +1,5 @@
-# Prices of a betting exchange: lines of JSON over TLS. The login comes first, within 15 seconds. The certificate is the
-# one that the account logs in with.
+# Prices from a betting exchange, sent as lines of JSON over TLS. The client must log in first, within 15 seconds of
+# connecting. `tls_cert` is the client certificate that the account uses to log in.
 id: betfair.prices
 params:
   app: { env: BETFAIR_APP }

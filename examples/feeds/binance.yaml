@@ -1,5 +1,5 @@
-# Trades of an exchange that closes every connection after 24 hours. It accepts 300 new connections in five minutes
-# from one address; for many such flows, tenure.toml says so:
+# Trades from an exchange that closes every connection after 24 hours. The exchange accepts 300 new connections per five
+# minutes from one IP address. If you run many such flows, add that limit to tenure.toml:
 #   [connection-limits]
 #   "stream.binance.com" = "300/5m"
 id: binance.trades

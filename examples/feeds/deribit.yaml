@@ -1,5 +1,5 @@
-# Trades of a futures exchange, one record each. Raw trades are for clients that have logged in, and the exchange
-# asks every half minute whether somebody is there.
+# Trades from a futures exchange, stored as one record per trade. The raw trades channel requires a login. The exchange
+# sends a heartbeat request every 30 seconds, and `answers` replies to it.
 id: deribit.trades
 params:
   client_id: { env: DERIBIT_ID }

@@ -1,5 +1,5 @@
-# Trades of American stocks. Every message is an array, the answers to the login included. Different trades may have one
-# number, so it is no position; and the feed could not go on from one.
+# Trades of US stocks. Every message is an array, including the responses to the login. The flow has no position,
+# because different trades can have the same sequence number and the feed cannot resume from a given number.
 id: massive.trades
 params: { key: { env: MASSIVE_KEY } }
 source:

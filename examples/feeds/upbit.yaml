@@ -1,4 +1,4 @@
-# Trades of an exchange that closes a connection on which nothing was said for two minutes.
+# Trades from an exchange that closes a connection after two idle minutes. `keepalive` keeps the connection open.
 id: upbit.trades
 source:
   websocket:

@@ -1,5 +1,5 @@
 image:
-  # Required. No image is published, so build and push your own: see README.md.
+  # Required. No image is published, so build and push your own as README.md describes.
   repository: ""
   # Defaults to the chart's appVersion.
   tag: ""
@@ -12,7 +12,8 @@ replicas: 3
 # A cluster cannot change its store in place.
 store: embedded
 
-# The secret that all nodes share. With neither value, the chart generates one and keeps it across upgrades.
+# The secret that all nodes share. If you set neither value below, the chart generates a secret and keeps it
+# across upgrades.
 secret:
   # The secret itself, at least 32 characters.
   value: ""
@@ -30,8 +31,8 @@ resources:
   requests: { cpu: 500m, memory: 1Gi }
   limits: { memory: 1Gi }
 
-# Secrets of flows, and further TENURE_* settings. These four have the format of a container's `env`, `envFrom` and
-# `volumeMounts`, and of a pod's `volumes`.
+# Use these four values for the secrets of flows and for additional TENURE_* settings. They have the same format as a
+# container's `env`, `envFrom` and `volumeMounts`, and a pod's `volumes`.
 extraEnv: []
 extraEnvFrom: []
 extraVolumeMounts: []

@@ -1,4 +1,4 @@
-{{/* At most 52 characters, because Kubernetes appends a hash to a StatefulSet's name in a label of 63. */}}
+{{/* The name is limited to 52 characters. Kubernetes appends a hash to it in a label, which is limited to 63. */}}
 {{- define "tenure.name" -}}
 {{- ternary .Release.Name (printf "%s-tenure" .Release.Name) (contains "tenure" .Release.Name) | trunc 52 | trimSuffix "-" -}}
 {{- end -}}

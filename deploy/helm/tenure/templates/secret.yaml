@@ -14,7 +14,7 @@ metadata:
   name: {{ $name }}
   labels: {{- include "tenure.labels" . | nindent 4 }}
   annotations:
-    # The volumes outlive the release, and the sealed secrets on them cannot be read without this one.
+    # Keep this Secret after an uninstall. The volumes remain, and it is needed to decrypt the sealed secrets on them.
     helm.sh/resource-policy: keep
 data:
   secret: {{ $given | default $stored | default (randAlphaNum 64) | b64enc | quote }}

@@ -23,7 +23,7 @@ spec:
     spec:
       # A node hands its flows over and exits within 25 seconds of SIGTERM.
       terminationGracePeriodSeconds: 30
-      # Service links would add variables whose names start with TENURE_, like those of settings.
+      # Service links would add variables that start with TENURE_, which could be mistaken for settings.
       enableServiceLinks: false
       automountServiceAccountToken: false
       {{- with .Values.serviceAccountName }}
@@ -75,7 +75,7 @@ spec:
             - { name: TENURE_STORE, value: {{ .Values.store | quote }} }
             {{- if eq .Values.store "embedded" }}
             - { name: TENURE_JOIN, value: "{{ $peers }}:7071" }
-            {{- /* At most 3, so that scaling does not change the pod template and restart the pods. */}}
+            {{- /* The value is capped at 3, so that scaling does not change the pod template and restart the pods. */}}
             - { name: TENURE_BOOTSTRAP_EXPECT, value: {{ min 3 .Values.replicas | quote }} }
             {{- end }}
             {{- with .Values.extraEnv }}
