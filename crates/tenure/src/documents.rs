@@ -10,6 +10,7 @@
 mod catalog;
 pub(crate) mod diagnosis;
 pub(crate) mod location;
+mod recovery;
 mod split;
 mod template;
 pub(crate) mod tree;
@@ -21,7 +22,7 @@ use std::{
     sync::Arc,
 };
 
-use serde::Serialize;
+use serde::{Serialize, de::DeserializeOwned};
 use tenure_connect::{bounded, encoding, secret::CLUSTER_VARIABLE};
 use tenure_core::{
     catalog::CatalogDocument,
@@ -280,34 +281,55 @@ fn told_by_json(name: &Arc<str>, piece: &Piece<'_>) -> Option<Vec<Mistake>> {
 }
 
 fn read_node(name: &Arc<str>, node: &Node) -> Result<Found, Vec<Mistake>> {
-    let document = diagnosis::read::<Document>(node).map_err(|fault| vec![fault.at(name)])?;
-    let spec = checked(document).map_err(|problems| placed(name, node, problems))?;
-    Ok(Found { spec, place: node.find("id").place(name) })
+    Ok(Found { spec: read_checked(name, node, checked)?, place: node.find("id").place(name) })
 }
 
-fn placed(name: &Arc<str>, node: &Node, problems: Vec<SpecProblem>) -> Vec<Mistake> {
-    let fault = |problem: SpecProblem| location::Fault { spot: node.find(&problem.path), message: problem.to_string() };
-    problems.into_iter().map(|problem| fault(problem).at(name)).collect()
+/// Deserialises a document and validates it with `check`. Reports the errors of both steps together.
+fn read_checked<D: DeserializeOwned, T>(
+    name: &Arc<str>,
+    node: &Node,
+    check: impl FnOnce(D) -> Result<T, Vec<SpecProblem>>,
+) -> Result<T, Vec<Mistake>> {
+    let recovery::Recovered { value, mut faults, repairs } = recovery::read(node);
+    let was_repaired = !faults.is_empty();
+    let problems = match value.map(check) {
+        Some(Ok(valid)) if !was_repaired => return Ok(valid),
+        result => result.and_then(Result::err).unwrap_or_default(),
+    };
+    let problems = problems.iter().filter(|problem| !repairs.may_explain(problem));
+    faults.extend(problems.map(|it| location::Fault { spot: repairs.tree.find(&it.path), message: it.to_string() }));
+    if was_repaired {
+        faults.sort_by_key(|fault| (fault.spot.line, fault.spot.column));
+    }
+    Err(faults.into_iter().map(|fault| fault.at(name)).collect())
 }
 
 fn checked(document: Document) -> Result<Spec, Vec<SpecProblem>> {
-    storable(&document).map_err(|problem| vec![problem])?;
-    document.check()
+    check_size(&document).map_err(|problem| vec![problem])?;
+    match (check_secrets(&document), document.check()) {
+        (Ok(()), result) => result,
+        (Err(problem), result) => Err([vec![problem], result.err().unwrap_or_default()].concat()),
+    }
 }
 
-/// Checks the size limit and the rules about secrets, which apply to flows and catalogs alike.
-fn storable(document: &(impl Serialize + HasSecrets)) -> Result<(), SpecProblem> {
-    let is_the_clusters = |secret: &Secret| matches!(secret, Secret::Env(name) if name == CLUSTER_VARIABLE);
+fn check_size(document: &impl Serialize) -> Result<(), SpecProblem> {
     let length = serde_json::to_vec(document).map_or(0, |json| json.len());
-    let message = if length > DOCUMENT_MAX {
-        format!("the document is too long: {length} bytes as JSON; the limit is {DOCUMENT_MAX}")
-    } else if !document.has_secret(|secret| secret.is_sealed() || is_the_clusters(secret)) {
+    if length <= DOCUMENT_MAX {
         return Ok(());
-    } else if document.has_secret(Secret::is_sealed) {
+    }
+    let message = format!("the document is too long: {length} bytes as JSON; the limit is {DOCUMENT_MAX}");
+    Err(SpecProblem { path: String::new(), message })
+}
+
+/// Rejects the secrets that no flow or catalog may use.
+fn check_secrets(document: &impl HasSecrets) -> Result<(), SpecProblem> {
+    let message = if document.has_secret(Secret::is_sealed) {
         // Otherwise a caller could copy a sealed secret that they cannot read, and have it sent to their own server.
         "a `sealed` secret cannot be applied; give the secret itself as { value: SECRET }".to_owned()
-    } else {
+    } else if document.has_secret(|secret| matches!(secret, Secret::Env(name) if name == CLUSTER_VARIABLE)) {
         format!("{CLUSTER_VARIABLE} is the cluster's secret, which flows and catalogs may not read")
+    } else {
+        return Ok(());
     };
     Err(SpecProblem { path: String::new(), message })
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tenure_core::catalog::CatalogDocument;
 
 use super::{
-    Mistake, TextLocation, diagnosis, placed, storable,
+    Mistake, TextLocation, check_secrets, check_size, read_checked,
     template::Template,
     tree::{Node, Value},
 };
@@ -24,12 +24,11 @@ pub(super) fn is_catalog(node: &Node) -> bool {
 }
 
 pub(super) fn read_node(name: &Arc<str>, node: &Node) -> Result<FoundCatalog, Vec<Mistake>> {
-    let document = diagnosis::read::<CatalogDocument>(node).map_err(|fault| vec![fault.at(name)])?;
-    let mut problems = document.problems();
-    problems.extend(storable(&document).err());
-    problems.extend(Template::new(&document).map_or_else(|problems| problems, |template| template.problems()));
-    if !problems.is_empty() {
-        return Err(placed(name, node, problems));
-    }
+    let document = read_checked(name, node, |document: CatalogDocument| {
+        let mut problems = document.problems();
+        problems.extend([check_size(&document), check_secrets(&document)].into_iter().filter_map(Result::err));
+        problems.extend(Template::problems_of(&document));
+        if problems.is_empty() { Ok(document) } else { Err(problems) }
+    })?;
     Ok(FoundCatalog { document, place: node.find("catalog").place(name) })
 }

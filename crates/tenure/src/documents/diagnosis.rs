@@ -1,6 +1,6 @@
 //! Deserialises a typed value from a tree. An error has a location and says what was expected there.
 
-use std::fmt;
+use std::{fmt, iter::Enumerate, slice::Iter};
 
 use serde::de::{
     self, DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, Expected, IntoDeserializer, MapAccess,
@@ -8,16 +8,40 @@ use serde::de::{
 };
 
 use super::{
-    location::{Fault, LineColumn, in_words},
+    location::{Fault, LineColumn, in_words, most_similar},
     tree::{Key, Node, Value},
 };
 
 /// Deserialises the value in the tree, and stops at the first error.
 pub(crate) fn read<T: DeserializeOwned>(node: &Node) -> Result<T, Fault> {
-    T::deserialize(Reader(node)).map_err(|trouble| {
-        let trouble = trouble.at(node.spot);
-        Fault { spot: trouble.spot.unwrap_or(node.spot), message: trouble.message }
+    attempt(node).map_err(|failure| failure.fault)
+}
+
+/// Like [`read`], but also returns what is needed to repair the error.
+pub(super) fn attempt<T: DeserializeOwned>(node: &Node) -> Result<T, ReadFailure> {
+    T::deserialize(Reader(node)).map_err(|Trouble { spot, message, path, cause }| ReadFailure {
+        fault: Fault { spot: spot.unwrap_or(node.spot), message },
+        path,
+        cause,
     })
+}
+
+/// The first error in a tree.
+pub(super) struct ReadFailure {
+    pub(super) fault: Fault,
+    /// The indices of the entries and items that lead from the root to the node with the error.
+    pub(super) path: Vec<usize>,
+    pub(super) cause: ErrorCause,
+}
+
+/// What is wrong with the node that an error points to.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum ErrorCause {
+    /// The node's key is unknown. Holds the most similar valid key, if there is one.
+    UnknownKey(Option<&'static str>),
+    /// The node is a mapping that lacks this key.
+    MissingKey(&'static str),
+    InvalidValue,
 }
 
 /// A deserialisation error. Its location is set by the innermost reader that it passes through.
@@ -25,15 +49,23 @@ pub(crate) fn read<T: DeserializeOwned>(node: &Node) -> Result<T, Fault> {
 struct Trouble {
     spot: Option<LineColumn>,
     message: String,
+    path: Vec<usize>,
+    cause: ErrorCause,
 }
 
 impl Trouble {
     fn new(message: impl Into<String>) -> Trouble {
-        Trouble { spot: None, message: message.into() }
+        Trouble { spot: None, message: message.into(), path: Vec::new(), cause: ErrorCause::InvalidValue }
     }
 
     fn at(self, spot: LineColumn) -> Trouble {
         Trouble { spot: self.spot.or(Some(spot)), ..self }
+    }
+
+    /// Records that the error is in the entry or item with this index.
+    fn in_child(mut self, index: usize) -> Trouble {
+        self.path.insert(0, index);
+        self
     }
 }
 
@@ -67,15 +99,17 @@ impl de::Error for Trouble {
     }
 
     fn unknown_field(field: &str, expected: &'static [&'static str]) -> Trouble {
-        Trouble::new(format!("unknown key `{field}`; {}", in_words(field, expected)))
+        let message = format!("unknown key `{field}`; {}", in_words(field, expected));
+        Trouble { cause: ErrorCause::UnknownKey(most_similar(field, expected)), ..Trouble::new(message) }
     }
 
     fn unknown_variant(variant: &str, expected: &'static [&'static str]) -> Trouble {
-        Trouble::new(format!("unknown name `{variant}`; {}", in_words(variant, expected)))
+        let message = format!("unknown name `{variant}`; {}", in_words(variant, expected));
+        Trouble { cause: ErrorCause::UnknownKey(most_similar(variant, expected)), ..Trouble::new(message) }
     }
 
     fn missing_field(field: &'static str) -> Trouble {
-        Trouble::new(format!("the key `{field}` is missing"))
+        Trouble { cause: ErrorCause::MissingKey(field), ..Trouble::new(format!("the key `{field}` is missing")) }
     }
 }
 
@@ -121,15 +155,15 @@ impl<'t> Reader<'t> {
             Value::Uint(value) => visitor.visit_u64(*value),
             Value::Float(value) => visitor.visit_f64(*value),
             Value::Text(value) | Value::Untyped(value) | Value::Spelled(value, _) => visitor.visit_str(value),
-            Value::List(items) => visitor.visit_seq(Items(items.iter())),
-            Value::Map(entries) => visitor.visit_map(Entries { entries: entries.iter(), value: None }),
+            Value::List(items) => visitor.visit_seq(Items(items.iter().enumerate())),
+            Value::Map(entries) => visitor.visit_map(Entries { entries: entries.iter().enumerate(), value: None }),
         }
     }
 
     /// Improves the error for `Position` and `Column`, which are either a pointer or a mapping. Serde's error for an
     /// untagged enum does not say which variant failed or why.
     fn untagged_words(&self, trouble: Trouble) -> Trouble {
-        let known: &[&str] = if trouble.message.ends_with("untagged enum Position") {
+        let known: &'static [&'static str] = if trouble.message.ends_with("untagged enum Position") {
             &["at", "order", "session"]
         } else if trouble.message.ends_with("untagged enum Column") {
             &["at", "type", "param", "date_order"]
@@ -141,17 +175,14 @@ impl<'t> Reader<'t> {
                 format!("expected a JSON pointer such as /seq, or a mapping with {}", known[..2].join(" and "));
             return Trouble::new(message);
         };
-        if let Some((key, _)) = entries.iter().find(|(key, _)| !known.contains(&key.name.as_str())) {
-            let message = format!("unknown key `{}`; {}", key.name, in_words(&key.name, known));
-            return Trouble { spot: Some(key.spot), message };
+        if let Some(error) = unknown_key(entries, known) {
+            return error;
         }
         let wrong = entries.iter().find(|(_, value)| !matches!(value.value, Value::Text(_) | Value::Untyped(_)));
         match (wrong, entries.iter().find(|(key, _)| key.name == "order")) {
-            (Some((key, value)), _) => {
-                Trouble { spot: Some(value.spot), message: format!("expected a string for `{}`", key.name) }
-            }
+            (Some((key, value)), _) => Trouble::new(format!("expected a string for `{}`", key.name)).at(value.spot),
             (None, Some((_, order))) if entries.iter().any(|(key, _)| key.name == "at") => {
-                Trouble { spot: Some(order.spot), message: "expected opaque or increasing".to_owned() }
+                Trouble::new("expected opaque or increasing").at(order.spot)
             }
             (None, None) if entries.iter().any(|(key, _)| key.name == "param") => {
                 Trouble::new("give `at` or `param`, not both; a `param` takes only a `type`")
@@ -162,6 +193,12 @@ impl<'t> Reader<'t> {
             (None, _) => Trouble::new("the key `at` is missing"),
         }
     }
+}
+
+/// Returns the error for the first key that is not in `known`.
+fn unknown_key(entries: &[(Key, Node)], known: &'static [&'static str]) -> Option<Trouble> {
+    let (index, (key, _)) = entries.iter().enumerate().find(|(_, (key, _))| !known.contains(&key.name.as_str()))?;
+    Some(<Trouble as de::Error>::unknown_field(&key.name, known).at(key.spot).in_child(index))
 }
 
 impl<'de> Deserializer<'de> for Reader<'_> {
@@ -224,18 +261,17 @@ impl<'de> Deserializer<'de> for Reader<'_> {
             Value::Text(_) if name == "Secret" => {
                 Err(Trouble::new("a secret is given as { env: NAME }, { file: PATH } or { value: SECRET }"))
             }
-            Value::Text(text) | Value::Untyped(text) => visitor.visit_enum(Choice { name: text, spot, value: None }),
+            Value::Text(text) | Value::Untyped(text) => visitor
+                .visit_enum(Choice { name: text, spot, value: None })
+                // The unknown name is a value here, so there is no key to correct.
+                .map_err(|trouble| Trouble { cause: ErrorCause::InvalidValue, ..trouble }),
             Value::Map(entries) => match entries.as_slice() {
-                [(key, value)] => visitor.visit_enum(Choice { name: &key.name, spot: key.spot, value: Some(value) }),
+                [(key, value)] => visitor
+                    .visit_enum(Choice { name: &key.name, spot: key.spot, value: Some(value) })
+                    .map_err(|trouble| trouble.in_child(0)),
                 [] => Err(one_of()),
                 // An unknown key is a more helpful error than "too many keys".
-                [_, (second, _), ..] => {
-                    let odd = entries.iter().find(|(key, _)| !variants.contains(&key.name.as_str()));
-                    Err(match odd {
-                        Some((key, _)) => <Trouble as de::Error>::unknown_field(&key.name, variants).at(key.spot),
-                        None => one_of().at(second.spot),
-                    })
-                }
+                [_, (second, _), ..] => Err(unknown_key(entries, variants).unwrap_or_else(|| one_of().at(second.spot))),
             },
             _ => Err(one_of()),
         }
@@ -248,35 +284,38 @@ impl<'de> Deserializer<'de> for Reader<'_> {
     }
 }
 
-struct Items<'t>(std::slice::Iter<'t, Node>);
+struct Items<'t>(Enumerate<Iter<'t, Node>>);
 
 impl<'de> SeqAccess<'de> for Items<'_> {
     type Error = Trouble;
 
     fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, Trouble> {
-        self.0.next().map(|node| seed.deserialize(Reader(node)).map_err(|t| t.at(node.spot))).transpose()
+        self.0
+            .next()
+            .map(|(index, node)| seed.deserialize(Reader(node)).map_err(|t| t.at(node.spot).in_child(index)))
+            .transpose()
     }
 }
 
 struct Entries<'t> {
-    entries: std::slice::Iter<'t, (Key, Node)>,
-    value: Option<&'t Node>,
+    entries: Enumerate<Iter<'t, (Key, Node)>>,
+    value: Option<(usize, &'t Node)>,
 }
 
 impl<'de> MapAccess<'de> for Entries<'_> {
     type Error = Trouble;
 
     fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, Trouble> {
-        let Some((key, value)) = self.entries.next() else { return Ok(None) };
-        self.value = Some(value);
+        let Some((index, (key, value))) = self.entries.next() else { return Ok(None) };
+        self.value = Some((index, value));
         let name: StrDeserializer<'_, Trouble> = key.name.as_str().into_deserializer();
-        seed.deserialize(name).map(Some).map_err(|trouble| trouble.at(key.spot))
+        seed.deserialize(name).map(Some).map_err(|trouble| trouble.at(key.spot).in_child(index))
     }
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Trouble> {
-        let node = self.value.take().ok_or_else(|| Trouble::new("a value without a key"))?;
+        let (index, node) = self.value.take().ok_or_else(|| Trouble::new("a value without a key"))?;
         let read = seed.deserialize(Reader(node));
-        read.map_err(|trouble| Reader(node).untagged_words(trouble).at(node.spot))
+        read.map_err(|trouble| Reader(node).untagged_words(trouble).at(node.spot).in_child(index))
     }
 }
 

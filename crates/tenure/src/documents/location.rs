@@ -104,16 +104,20 @@ impl Mistake {
 
 /// Formats the hint for an unknown name: the most similar valid name, if there is one, and the list of valid names.
 pub fn in_words(name: &str, known: &[&str]) -> String {
-    let near = |candidate: &&&str| {
-        let likeness = strsim::jaro_winkler(&name.to_ascii_lowercase(), candidate);
-        strsim::damerau_levenshtein(name, candidate) <= 2 || likeness >= 0.8
-    };
-    let distance = |candidate: &&&str| strsim::damerau_levenshtein(name, candidate);
     let list = known.join(", ");
-    match known.iter().filter(near).min_by_key(distance) {
+    match most_similar(name, known) {
         Some(nearest) if known.len() > 1 => format!("did you mean `{nearest}`? Valid names: {list}"),
         Some(nearest) => format!("did you mean `{nearest}`?"),
         None if known.is_empty() => "no names are allowed here".to_owned(),
         None => format!("valid names: {list}"),
     }
+}
+
+/// Returns the valid name that `name` is probably a misspelling of.
+pub(super) fn most_similar<'k>(name: &str, known: &[&'k str]) -> Option<&'k str> {
+    let distance = |candidate: &&str| strsim::damerau_levenshtein(name, candidate);
+    let is_similar = |candidate: &&str| {
+        distance(candidate) <= 2 || strsim::jaro_winkler(&name.to_ascii_lowercase(), candidate) >= 0.8
+    };
+    known.iter().copied().filter(is_similar).min_by_key(distance)
 }

@@ -26,6 +26,7 @@ use self::{
 use super::{
     checked, diagnosis,
     location::{Fault, LineColumn},
+    recovery::{self, Recovered},
     tree::{Key, Node, Value},
 };
 
@@ -63,12 +64,19 @@ impl Template {
     /// # Errors
     /// Fails if a column is used in a field that does not allow one.
     pub fn new(catalog: &CatalogDocument) -> Result<Template, Vec<SpecProblem>> {
+        let (template, problems) = Template::parse(catalog);
+        if problems.is_empty() { Ok(template) } else { Err(problems) }
+    }
+
+    /// Parses as much of the template as possible. A value with an error is replaced by null.
+    fn parse(catalog: &CatalogDocument) -> (Template, Vec<SpecProblem>) {
         let (mut template, mut problems) = (Template { parts: Vec::new(), only: catalog.only.clone() }, Vec::new());
         template.add(&catalog.flow, &[], &catalog.secrets, &mut problems);
-        if problems.is_empty() {
-            if template.id().is_none() {
-                problems.push(problem("id", "must contain a column that identifies the row, as in \"c.${feed_id}\""));
-            }
+        let is_parsed = problems.is_empty();
+        if template.id().is_none() && problems.iter().all(|it| it.path != "flow.id") {
+            problems.push(problem("id", "must contain a column that identifies the row, as in \"c.${feed_id}\""));
+        }
+        if is_parsed {
             // If a name in `secrets` is misspelt, the intended column would be stored unencrypted.
             let used = || template.slots().flat_map(|(_, slot)| slot::columns(&slot.pieces));
             for unused in catalog.secrets.iter().filter(|secret| !used().any(|column| is_within(column, secret))) {
@@ -76,21 +84,33 @@ impl Template {
                 problems.push(SpecProblem { path: "secrets".to_owned(), message });
             }
         }
-        if problems.is_empty() { Ok(template) } else { Err(problems) }
+        (template, problems)
     }
 
-    /// Returns the errors that do not depend on the rows, found by filling the template with sample values.
-    pub(super) fn problems(&self) -> Vec<SpecProblem> {
-        let document = match self.document(None) {
-            Ok(document) => document,
-            Err(wrong) => return vec![problem(&wrong.path, &wrong.message)],
+    /// Returns all errors in a catalog's template that do not depend on the rows.
+    pub(super) fn problems_of(catalog: &CatalogDocument) -> Vec<SpecProblem> {
+        let (template, mut problems) = Template::parse(catalog);
+        let mut further = template.problems_with_samples();
+        further.retain(|new| problems.iter().all(|known| !recovery::are_nested(&known.path, &new.path)));
+        problems.append(&mut further);
+        problems
+    }
+
+    /// Returns the errors in the flow that results from filling the template with sample values.
+    fn problems_with_samples(&self) -> Vec<SpecProblem> {
+        let located = |fault: &Fault| problem(&self.parts[fault.spot.line].path, &fault.message);
+        let tree = match self.tree(None) {
+            Ok(tree) => tree,
+            Err(fault) => return vec![located(&fault)],
         };
+        let Recovered { value, faults, repairs } = recovery::read(&tree);
         let is_of_rows = |path: &str| {
             let within = |own: &str| own == path || own.strip_suffix(".at") == Some(path);
             self.slots().any(|(own, slot)| slot.place != Place::Id && within(own))
         };
-        let problems = checked(document).err().unwrap_or_default().into_iter().filter(|it| !is_of_rows(&it.path));
-        problems.map(|it| problem(&it.path, &it.message)).collect()
+        let problems = value.and_then(|document| checked(document).err()).unwrap_or_default();
+        let problems = problems.iter().filter(|it| !is_of_rows(&it.path) && !repairs.may_explain(it));
+        faults.iter().map(located).chain(problems.map(|it| problem(&it.path, &it.message))).collect()
     }
 
     /// Returns a column that `where` requires and that none of these rows has. Without this check, the list would
@@ -162,15 +182,18 @@ impl Template {
         if let Some(column) = unclear {
             return Err(format!("{column} is neither true (t, yes, y, 1) nor false (f, no, n, 0)"));
         }
-        let document = self.document(Some(row)).map_err(|problem| problem.to_string())?;
+        let document = self.document(row).map_err(|problem| problem.to_string())?;
         let all = |problems: Vec<SpecProblem>| problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
         Ok(Some(checked(document).map_err(all)?.into_document()))
     }
 
-    fn document(&self, row: Option<&Row<'_>>) -> Result<Document, SpecProblem> {
-        let tree = self.node(0, row).map(|tree| tree.unwrap_or(Node { spot: spot(0), value: Value::Null }));
-        let placed = |Fault { spot, message }| SpecProblem { path: self.parts[spot.line].path.clone(), message };
-        tree.and_then(|tree| diagnosis::read(&tree)).map_err(placed)
+    fn document(&self, row: &Row<'_>) -> Result<Document, SpecProblem> {
+        let located = |Fault { spot, message }| SpecProblem { path: self.parts[spot.line].path.clone(), message };
+        self.tree(Some(row)).and_then(|tree| diagnosis::read(&tree)).map_err(located)
+    }
+
+    fn tree(&self, row: Option<&Row<'_>>) -> Result<Node, Fault> {
+        Ok(self.node(0, row)?.unwrap_or(Node { spot: spot(0), value: Value::Null }))
     }
 
     /// Builds the tree for one part, or returns `None` if its key is to be omitted.

@@ -59,7 +59,7 @@ fn every_mistake_has_its_place_and_its_remedy() {
         ),
         (
             ("acme.trades", "Acme Trades"),
-            "f.yaml:1:5: \"Acme Trades\" is not a flow id: it must start with a-z or 0-9, go on with a-z, 0-9, '.', '_' or '-', and have 1 to 128 characters",
+            "f.yaml:1:5: \"Acme Trades\" is not a valid flow ID: it must start with a-z or 0-9, contain only a-z, 0-9, '.', '_' or '-', and be 1 to 128 characters long",
         ),
         (("ndjson:", "ndjsn:"), "f.yaml:6:10: unknown name `ndjsn`; did you mean `ndjson`? Valid names: ndjson, lines"),
         (("{ ndjson: { position: /seq } }", "ndjson"), "f.yaml:6:8: `ndjson` takes options; write { ndjson: {} }"),
@@ -137,7 +137,8 @@ fn a_wrong_document_does_not_hide_the_others() {
     assert_eq!(all.found.iter().map(|f| f.spec.id.as_str()).collect::<Vec<_>>(), ["acme.trades", "c"]);
     assert_eq!(all.found[1].place.to_string(), "f.yaml:17:5");
     let said: Vec<String> = all.mistakes.iter().map(Mistake::to_string).collect();
-    assert_eq!(said, ["f.yaml:14:10: unknown name `xml`; valid names: ndjson, lines"]);
+    assert!(said.len() == 2 && said[0].starts_with("f.yaml:13:1: source: "), "{said:?}");
+    assert_eq!(said[1], "f.yaml:14:10: unknown name `xml`; valid names: ndjson, lines");
 }
 
 #[test]
@@ -259,4 +260,64 @@ fn the_letter_case_of_an_ending_does_not_matter() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("GLOBEX.YAML"), GOOD).unwrap();
     assert_eq!(Gathered::from_paths(&[dir.path().display().to_string()]).unwrap().found.len(), 1);
+}
+
+/// Changes to [`GOOD`] that each cause exactly one error, and that touch different keys.
+const TYPOS: [(&str, &str); 9] = [
+    ("id: acme.trades", "id: Acme"),
+    ("channel: BTC-USD", "channel: 7"),
+    ("source:", "sorce:"),
+    ("127.0.0.1:9001", "nowhere"),
+    ("position: /seq", "position: { at: /seq, odrer: increasing }"),
+    ("{ env: PG_URL }", "postgres://u:p@h/d"),
+    ("price: /price", "price: price"),
+    ("weight: 1", "weight: heavy"),
+    ("freshness: 30s", "freshness: 30"),
+];
+
+#[test]
+fn any_combination_of_errors_is_reported_in_one_run_and_none_is_invented() {
+    // A change moves the rest of its line, so compare lines and messages but not columns.
+    let errors = |text: &str| -> std::collections::BTreeSet<(usize, String)> {
+        Gathered::from_text("f", text).mistakes.into_iter().map(|it| (it.place.line, it.message)).collect()
+    };
+    let alone = TYPOS.map(|(from, to)| errors(&GOOD.replace(from, to)));
+    assert!(alone.iter().all(|errors| errors.len() == 1), "{alone:?}");
+    for mask in 0..1 << TYPOS.len() {
+        let chosen = || (0..TYPOS.len()).filter(|index| mask & 1 << index != 0);
+        let text = chosen().fold(GOOD.to_owned(), |text, index| text.replace(TYPOS[index].0, TYPOS[index].1));
+        assert_eq!(errors(&text), chosen().flat_map(|index| alone[index].clone()).collect(), "{text}");
+    }
+}
+
+#[test]
+fn every_missing_key_is_reported() {
+    let missing =
+        |keys: &[&str]| Vec::from_iter(keys.iter().map(|key| format!("f.yaml:1:1: the key `{key}` is missing")));
+    assert_eq!(mistakes("labels: {}"), missing(&["id", "source", "codec", "sink"]));
+    assert_eq!(mistakes("catalog: c"), missing(&["from", "flow"]));
+}
+
+#[test]
+fn all_errors_of_a_catalog_and_its_template_are_reported_in_one_run() {
+    let text = "\
+catalog: c
+from: { file: { pth: feeds.csv } }
+every: 30
+flow:
+  id: fixed
+  source: { tcp: { adress: \"${host}:1\", hello: \"${key}\" } }
+  codec: { ndjson: { position: seq } }
+  sink: { sqlite: { path: f.db, table: 1st } }
+  placement: { wieght: 1 }
+";
+    let lines: Vec<usize> = Gathered::from_text("f", text).mistakes.iter().map(|it| it.place.line).collect();
+    assert_eq!(lines, [2, 3, 5, 6, 6, 7, 8, 9], "{:#?}", mistakes(text));
+}
+
+#[test]
+fn the_search_for_errors_in_an_oversized_document_ends_early() {
+    let labels: String = (0..60_000).map(|n| format!("l{n}: [], ")).collect();
+    let errors = mistakes(&GOOD.replace("zone: eu }\nparams", &format!("{labels} }}\nparams")));
+    assert!((2..10).contains(&errors.len()), "{} errors", errors.len());
 }

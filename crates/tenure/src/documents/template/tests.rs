@@ -61,7 +61,7 @@ fn a_bad_row_names_its_flow_and_what_is_wrong() {
         ),
         (r#"{"host": "h"}"#, None, "row 3: id: the row has no id"),
         (r#"{"id": 1e21}"#, None, "row 3: id: id is 1e21"),
-        (r#"{"id": "a b"}"#, None, "row 3: id: \"c.a b\" is not a flow id"),
+        (r#"{"id": "a b"}"#, None, "row 3: id: \"c.a b\" is not a valid flow ID"),
         ("7", None, "row 3: the row is not an object with columns"),
     ] {
         let bad = filled(&catalog(json!({})), row).unwrap().unwrap_err();

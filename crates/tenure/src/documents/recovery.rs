@@ -1,0 +1,180 @@
+//! Finds all errors in a document, although serde stops at the first.
+//!
+//! After each error, a copy of the tree is repaired and read again: a misspelt key is corrected, an invalid value is
+//! removed, and a missing key gets a placeholder. The repaired document is used only to look for further errors.
+
+use std::{borrow::Cow, sync::LazyLock};
+
+use serde::de::DeserializeOwned;
+use tenure_core::flow::spec::SpecProblem;
+
+use super::{
+    diagnosis::{self, ErrorCause, ReadFailure},
+    location::Fault,
+    split::Piece,
+    tree::{self, Key, Node, Value},
+};
+
+/// Maximum number of times that one document is read.
+const MAX_ATTEMPTS: usize = 200;
+/// Maximum number of nodes in all attempts together, so that an oversized document is still rejected quickly.
+const MAX_VISITED_NODES: usize = 500_000;
+
+/// The values that are tried for a missing key. Each required field of a flow or a catalog accepts one of them.
+static PLACEHOLDERS: LazyLock<Node> = LazyLock::new(|| {
+    let text = "[x, 1s, {}, { env: X }, { at: /x }, { ndjson: {} }, { stdout: {} }, { file: { path: x } }]";
+    tree::parse(&Piece { text, line: 1, column: 1, json: false }).expect("the placeholders are valid YAML")
+});
+
+/// The result of reading a tree that may contain errors.
+pub(super) struct Recovered<'t, T> {
+    /// The value, if the tree could be repaired. It is what the author wrote only if `faults` is empty.
+    pub(super) value: Option<T>,
+    pub(super) faults: Vec<Fault>,
+    pub(super) repairs: Repairs<'t>,
+}
+
+/// A tree and the changes that were made to it.
+pub(super) struct Repairs<'t> {
+    pub(super) tree: Cow<'t, Node>,
+    /// The key paths of the values that were removed or invented.
+    changed: Vec<Vec<String>>,
+    /// The path of the latest placeholder, and its index in [`PLACEHOLDERS`].
+    placeholder: Option<(Vec<usize>, usize)>,
+    /// The path of the mapping or list that the latest removal left empty.
+    emptied: Option<Vec<usize>>,
+}
+
+/// Reads the value in the tree, and collects all errors on the way.
+pub(super) fn read<T: DeserializeOwned>(node: &Node) -> Recovered<'_, T> {
+    let mut repairs = Repairs { tree: Cow::Borrowed(node), changed: Vec::new(), placeholder: None, emptied: None };
+    let (mut faults, mut attempts) = (Vec::new(), 0);
+    let value = loop {
+        let failure = match diagnosis::attempt(&repairs.tree) {
+            Ok(value) => break Some(value),
+            Err(failure) => failure,
+        };
+        if !repairs.caused(&failure) {
+            faults.push(failure.fault.clone());
+        }
+        attempts += 1;
+        if attempts == MAX_ATTEMPTS || attempts * size(node) > MAX_VISITED_NODES || repairs.repair(&failure).is_none() {
+            break None;
+        }
+    };
+    Recovered { value, faults, repairs }
+}
+
+impl Repairs<'_> {
+    /// Returns whether a problem of the repaired document may be the result of a repair. Such a problem is at, above or
+    /// below a changed value, or its message mentions that value's key or section.
+    pub(super) fn may_explain(&self, problem: &SpecProblem) -> bool {
+        let mentions =
+            |key: &String| problem.message.split(|c: char| !c.is_alphanumeric() && c != '_').any(|w| w == key);
+        self.changed.iter().any(|keys| {
+            are_nested(&keys.join("."), &problem.path) || keys.first().into_iter().chain(keys.last()).any(mentions)
+        })
+    }
+
+    /// Returns whether an earlier repair caused this error, so that it is not the author's.
+    fn caused(&self, failure: &ReadFailure) -> bool {
+        let was_removed = |key| self.changed.contains(&[self.keys(&failure.path), vec![key]].concat());
+        let is_in_placeholder = self.placeholder.as_ref().is_some_and(|(path, _)| failure.path.starts_with(path));
+        is_in_placeholder
+            || match failure.cause {
+                ErrorCause::MissingKey(key) => was_removed(key.to_owned()),
+                ErrorCause::InvalidValue => self.emptied.as_ref() == Some(&failure.path),
+                ErrorCause::UnknownKey(_) => false,
+            }
+    }
+
+    /// Changes the tree so that the next attempt gets past this error. Returns `None` if that is impossible.
+    fn repair(&mut self, failure: &ReadFailure) -> Option<()> {
+        if let Some((path, index)) = self.placeholder.take().filter(|(path, _)| failure.path.starts_with(path)) {
+            return self.try_placeholder(path, index + 1);
+        }
+        let path = failure.path.as_slice();
+        match failure.cause {
+            ErrorCause::MissingKey(key) => self.insert(path, key),
+            ErrorCause::UnknownKey(Some(similar)) => self.rename(path, similar),
+            ErrorCause::UnknownKey(None) | ErrorCause::InvalidValue => None,
+        }
+        .or_else(|| self.remove(path))
+    }
+
+    fn insert(&mut self, mapping: &[usize], name: &str) -> Option<()> {
+        let spot = self.tree.spot;
+        let entries = self.entries_without(mapping, name)?;
+        entries.push((Key { name: name.to_owned(), spot }, Node { spot, value: Value::Null }));
+        let path = [mapping, &[entries.len() - 1]].concat();
+        self.changed.push(self.keys(&path));
+        self.try_placeholder(path, 0)
+    }
+
+    /// Puts the placeholder with this index at `path`. If none is left, removes the mapping that lacks the key.
+    fn try_placeholder(&mut self, path: Vec<usize>, index: usize) -> Option<()> {
+        let Some(placeholder) = PLACEHOLDERS.documents().get(index) else { return self.remove(path.split_last()?.1) };
+        *self.node(&path)? = placeholder.clone();
+        self.placeholder = Some((path, index));
+        Some(())
+    }
+
+    fn rename(&mut self, path: &[usize], name: &str) -> Option<()> {
+        let (index, mapping) = path.split_last()?;
+        name.clone_into(&mut self.entries_without(mapping, name)?.get_mut(*index)?.0.name);
+        Some(())
+    }
+
+    fn remove(&mut self, path: &[usize]) -> Option<()> {
+        let (index, parent) = path.split_last()?;
+        self.changed.push(self.keys(path));
+        let container = self.node(parent)?;
+        match &mut container.value {
+            Value::Map(entries) if *index < entries.len() => drop(entries.remove(*index)),
+            Value::List(items) if *index < items.len() => drop(items.remove(*index)),
+            _ => return None,
+        }
+        self.emptied = (size(container) == 1).then(|| parent.to_vec());
+        Some(())
+    }
+
+    /// Returns the entries of the mapping at `path`, unless it already has the key `name`.
+    fn entries_without(&mut self, path: &[usize], name: &str) -> Option<&mut Vec<(Key, Node)>> {
+        let Value::Map(entries) = &mut self.node(path)?.value else { return None };
+        entries.iter().all(|(key, _)| key.name != name).then_some(entries)
+    }
+
+    fn node(&mut self, path: &[usize]) -> Option<&mut Node> {
+        path.iter().try_fold(self.tree.to_mut(), |node, index| match &mut node.value {
+            Value::Map(entries) => entries.get_mut(*index).map(|(_, value)| value),
+            Value::List(items) => items.get_mut(*index),
+            _ => None,
+        })
+    }
+
+    /// Converts a path of indices to a path of keys. It ends at the first list, because removals shift a list's items.
+    fn keys(&self, path: &[usize]) -> Vec<String> {
+        let mut node = &*self.tree;
+        let key = |index: &usize| {
+            let Value::Map(entries) = &node.value else { return None };
+            let (key, value) = entries.get(*index)?;
+            node = value;
+            Some(key.name.clone())
+        };
+        path.iter().map_while(key).collect()
+    }
+}
+
+/// Returns whether one dotted path equals the other or leads into it. The empty path is nested with no other.
+pub(super) fn are_nested(one: &str, other: &str) -> bool {
+    one.split('.').zip(other.split('.')).all(|(a, b)| a == b)
+}
+
+/// Counts the nodes of a tree.
+fn size(node: &Node) -> usize {
+    1 + match &node.value {
+        Value::Map(entries) => entries.iter().map(|(_, value)| size(value)).sum(),
+        Value::List(items) => items.iter().map(size).sum(),
+        _ => 0,
+    }
+}
