@@ -1,10 +1,9 @@
 //! `tenure check`: validates flow and catalog documents without a cluster.
 
-use clap::Args;
-
+use clap::{ArgGroup, Args};
 use serde_json::json;
 
-use super::{failure::Failure, format::Format, machines, show, wording};
+use super::{failure::Failure, files::Files, format::Format, machines, show, wording};
 use crate::documents::Gathered;
 
 pub(super) const EXAMPLES: &str = "\
@@ -15,20 +14,20 @@ Examples:
 
 /// The arguments of `tenure check`.
 #[derive(Args)]
+#[command(group = ArgGroup::new("input").required(true).multiple(true))]
 pub(super) struct Check {
-    /// Files or directories with documents, or - for standard input.
-    #[arg(required = true, value_name = "FILE")]
-    files: Vec<String>,
+    #[command(flatten)]
+    files: Files,
 }
 
 impl Check {
     pub(super) fn run(&self, format: Format) -> Result<(), Failure> {
-        let all = Gathered::from_paths(&self.files)?;
+        let all = Gathered::from_paths(&self.files.all())?;
         if !all.mistakes.is_empty() {
             return Err(Failure::Documents(all.mistakes));
         }
         match (all.found.len() + all.catalogs.len(), format) {
-            (0, _) => Err(Failure::no_document(&self.files)),
+            (0, _) => Err(Failure::no_document(&self.files.all())),
             (n, Format::Json | Format::Ndjson) => show::json(format, &json!({ "documents": n })),
             (n, Format::Table) => {
                 show::line(format!("{}, no errors", show::count(n, "document")))?;

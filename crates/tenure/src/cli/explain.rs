@@ -4,7 +4,7 @@
 
 mod doubts;
 
-use clap::Args;
+use clap::{ArgGroup, Args};
 use serde::Serialize;
 use tenure_connect::sink::sqlite::ONE_MACHINE;
 use tenure_core::{
@@ -17,7 +17,7 @@ use tenure_core::{
     session::Timing,
 };
 
-use super::{Ask, failure::Failure, format::Format, show};
+use super::{Ask, failure::Failure, files::Files, format::Format, show};
 use crate::documents::Gathered;
 
 /// Maximum width of a line of explanation, in characters.
@@ -25,12 +25,12 @@ const WIDTH: usize = 90;
 
 /// The arguments of `tenure explain`.
 #[derive(Args)]
+#[command(group = ArgGroup::new("input").required(true).multiple(true))]
 pub(super) struct Explain {
-    /// Files or directories with flow documents, or - for standard input.
-    #[arg(required_unless_present = "reasons", value_name = "FILE")]
-    files: Vec<String>,
+    #[command(flatten)]
+    files: Files,
     /// List every reason code with its meaning and remedy, instead of explaining a flow.
-    #[arg(long, conflicts_with = "files")]
+    #[arg(long, group = "input", conflicts_with_all = ["paths", "files"])]
     reasons: bool,
 }
 
@@ -51,12 +51,12 @@ impl Explain {
         if self.reasons {
             return reasons(format);
         }
-        let all = Gathered::from_paths(&self.files)?;
+        let all = Gathered::from_paths(&self.files.all())?;
         if !all.mistakes.is_empty() {
             return Err(Failure::Documents(all.mistakes));
         }
         if all.found.is_empty() {
-            return Err(Failure::no_document(&self.files));
+            return Err(Failure::no_document(&self.files.all()));
         }
         let mut explained: Vec<Explained> = all.found.iter().map(|found| explain(&found.spec)).collect();
         for (explained, doubt) in explained.iter_mut().zip(doubts::about(ask, &all.found)) {
@@ -118,6 +118,8 @@ impl Explained {
         let mut lines = vec![format!("{}: {}", self.id, self.path)];
         let notes = self.notes.iter().map(|note| ("note", note.clone()));
         for (name, text) in self.because.iter().cloned().chain(notes) {
+            // The JSON output keeps the released name of this topic.
+            let name = if name == "doubt" { "lease loss" } else { name };
             let parts = text.split('\n').flat_map(wrapped);
             lines.extend(parts.enumerate().map(|(n, part)| format!("  {:<13} {part}", if n == 0 { name } else { "" })));
         }
@@ -389,12 +391,12 @@ mod tests {
     #[test]
     fn a_feed_that_is_not_told_its_position_is_not_promised_exactly_once() {
         let opaque = plain(&said(SQLITE, SEQ, "{ websocket: { url: \"ws://h/\" } }"));
-        assert!(opaque.contains("it depends on the feed") && opaque.contains("stored at least once"), "{opaque}");
+        assert!(opaque.contains("depends on the feed") && opaque.contains("stored at least once"), "{opaque}");
         assert!(opaque.contains("put {position} into the url or the hello"), "{opaque}");
         let rising = "{ ndjson: { position: { at: /seq, order: increasing } } }";
         let rising = plain(&said(SQLITE, rising, "{ exec: { name: x } }"));
         assert!(
-            rising.contains("it depends on the feed")
+            rising.contains("depends on the feed")
                 && rising.contains("each record that the feed sends is stored exactly once"),
             "{rising}"
         );
@@ -403,7 +405,7 @@ mod tests {
     #[test]
     fn a_feed_that_cannot_resume_is_promised_at_most_once() {
         let text = said("{ stdout: {} }", "{ lines: {} }", "{ tcp: { address: \"h:1\" } }");
-        assert!(text.contains("at most once across a hand-over"), "{text}");
+        assert!(text.contains("at most once across a handover"), "{text}");
         assert!(text.contains("stop (by default)") && plain(&text).contains("cannot tell a stale holder"), "{text}");
     }
 
