@@ -105,7 +105,7 @@ async fn status(client: &Client) -> Result<(), Failure> {
     }
     if !cluster.dead_nodes.is_empty() {
         let dead = cluster.dead_nodes.iter().map(|node| format!("{} {}", node.name, super::node::dead_for(node)));
-        facts.push(("dead nodes", dead.map(|line| line.trim_end().to_owned()).collect::<Vec<_>>().join(", ")));
+        facts.push(("gone nodes", dead.map(|line| line.trim_end().to_owned()).collect::<Vec<_>>().join(", ")));
     }
     if cluster.keys_in_clear {
         facts.push((

@@ -94,7 +94,7 @@ async fn ls(client: &Client) -> Result<(), Failure> {
         ]);
     }
     for node in page.dead.iter().filter(|dead| page.nodes.iter().all(|node| node.name != dead.name)) {
-        let state = Cell::new(format!("dead {}", dead_for(node)).trim_end()).fg(Color::Red);
+        let state = Cell::new(format!("gone {}", dead_for(node)).trim_end()).fg(Color::Red);
         let rest = ["-", "0", "0", "-", "-", &show::labels(&node.labels), "-"].map(Cell::new);
         table.add_row([Cell::new(&node.name), state].into_iter().chain(rest));
     }
