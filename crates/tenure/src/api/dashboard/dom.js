@@ -18,6 +18,9 @@ export function element(tagAndClasses, ...content) {
   return created;
 }
 
+/** Splits a text into plain parts and `code` elements for the parts in backticks. */
+export const withCode = (text) => (text ?? "").split("`").map((part, index) => (index % 2 ? element("code", part) : part));
+
 /** Updates the children of `parent` to match `content`, changing only the nodes that differ. */
 export function show(parent, ...content) {
   const existing = [...parent.childNodes];

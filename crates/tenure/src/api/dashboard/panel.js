@@ -3,7 +3,7 @@
 import { withoutPanel, nodeLink, searchLink, searchable } from "./address.js";
 import { actionButton } from "./actions.js";
 import { request, cluster, nodeNamed, summarise } from "./cluster.js";
-import { byId, element, show } from "./dom.js";
+import { byId, element, show, withCode } from "./dom.js";
 import { eventsOf } from "./events.js";
 import { meter } from "./map.js";
 import { upgradeFlow } from "./compat.js";
@@ -46,7 +46,7 @@ function flowDetails(flow) {
   return [
     panelHeader(flow.id, "Flow"),
     element(`p.state.${condition}`, element(`i.${condition}`), flow.state, flow.node && [" on ", nodeLink(flow.node)], since > 0 && element("small", ` for ${duration(since)}`), FLAGS[condition] && [" ", element("em", FLAGS[condition])]),
-    reason && element(`div.box.${condition}`, element("b", reason.title), element("p.detail", reason.detail), element("p.remedy", reason.remedy)),
+    reason && element(`div.box.${condition}`, element("b", reason.title), element("p.detail", reason.detail), element("p.remedy", withCode(reason.remedy))),
     element("div.buttons", actionButton(runs ? "suspend" : "resume"), runs && [actionButton("restart"), actionButton("move")]),
     element(
       "dl",

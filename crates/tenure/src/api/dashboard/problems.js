@@ -2,7 +2,7 @@
 
 import { searchLink } from "./address.js";
 import { cluster, conditionRank } from "./cluster.js";
-import { byId, element, show } from "./dom.js";
+import { byId, element, show, withCode } from "./dom.js";
 import { count, number, duration } from "./format.js";
 
 const PROBLEM_CONDITIONS = ["needs_you", "retrying", "notable"];
@@ -25,6 +25,6 @@ function card(flows) {
     `li.${condition}`,
     element("h3", searchLink(`reason=${reason.code}`, element("b", number(flows.length)), " ", reason.title), longest > 1000 && element("time", duration(longest))),
     element("p.detail", { title: details.slice(0, 20).join("\n") }, details[0], details.length > 1 && ` and ${count(details.length - 1, "other")}`),
-    element("p.remedy", reason.remedy),
+    element("p.remedy", withCode(reason.remedy)),
   );
 }
