@@ -124,7 +124,7 @@ mod tests {
             (Starting, Some(Code::Paced), 60, false, Activity::Idle),
         ] {
             let activity = Activity::of(Desired::Run, condition, code, Duration::from_secs(seconds), stores);
-            assert_eq!(activity, wanted, "{condition} {code:?} for {seconds} s");
+            assert_eq!(activity, wanted, "{condition:?} {code:?} for {seconds} s");
         }
     }
 }
