@@ -3,7 +3,7 @@
 
 pub mod advertise;
 mod client;
-mod counters;
+pub(crate) mod counters;
 pub mod discovery;
 mod downtime_file;
 pub mod up;

@@ -11,6 +11,8 @@ pub mod director;
 pub mod documents;
 pub mod events;
 pub mod identity;
+#[cfg(test)]
+mod manual;
 pub mod status;
 pub mod read_model;
 pub mod records;

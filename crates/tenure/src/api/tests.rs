@@ -283,7 +283,10 @@ async fn many_flows_are_applied_in_one_call_as_array_or_lines() {
         .map(|o| (o["id"].as_str().unwrap(), o["outcome"].as_str().unwrap()))
         .collect();
     assert_eq!(told, [("f1", "unchanged"), ("x", "failed"), ("y", "created"), ("y", "failed")]);
-    assert_eq!(all["outcomes"][1]["error"]["detail"], "body:2:1: the key `source` is missing");
+    assert_eq!(
+        all["outcomes"][1]["error"]["detail"],
+        ["source", "codec", "sink"].map(|key| format!("body:2:1: the key `{key}` is missing")).join("\n")
+    );
     assert_eq!(all["outcomes"][3]["error"]["code"], "given_twice");
 }
 
@@ -310,7 +313,7 @@ async fn a_dry_run_says_what_an_older_node_could_not_read() {
     assert_eq!((&all["applied"], &all["failed"]), (&1.into(), &1.into()), "{all}");
     let error = &all["outcomes"][1]["error"];
     assert_eq!(error["code"], "older_node");
-    let why = "n1 (release 0), n2 (release 0) cannot read sink.sqlite.on_conflict, which came with release 0.2.0";
+    let why = "n1 (release 0), n2 (release 0) cannot read sink.sqlite.on_conflict, which was added in release 0.2.0";
     assert_eq!(error["detail"], why);
 }
 
@@ -513,7 +516,13 @@ async fn events_go_on_after_the_last_one_seen() {
 /// An alert on a metric that does not exist would never fire.
 #[tokio::test]
 async fn the_manual_names_no_metric_that_is_not_there() {
+    use tenure_core::{director::Director, moment::Moment};
+
+    use crate::{director::counters::Counters, manual};
+
     let (backend, router) = bench();
+    // A metric with labels appears only once it has a sample, so make a request and add a catalog and a certificate.
+    send(&router, "GET", "/v1/flows", "").await;
     let catalog = r#"{"document": {"catalog": "c", "from": {"exec": {"name": "x"}}, "flow": {}}}"#;
     let stored = |at| tenure_core::cluster_state::Stored::fresh(serde_json::from_str(catalog).unwrap(), at);
     backend.write(|at| Fact::Catalog("c".parse().unwrap(), Some(stored(at))));
@@ -525,12 +534,19 @@ async fn the_manual_names_no_metric_that_is_not_there() {
     let body = axum::body::to_bytes(send(&router, "GET", "/metrics", "").await.into_body(), usize::MAX).await.unwrap();
     let mut known = String::from_utf8(body.to_vec()).unwrap();
     encode(&mut known, &Metrics::default().registry()).unwrap();
-    let manual = include_str!("../../../../docs/operating.md");
-    let words = manual.split(|c: char| !c.is_ascii_lowercase() && c != '_').filter(|word| word.starts_with("tenure_"));
+    let (director, mut of_directors) = (Counters::default(), String::new());
+    director.answered(307);
+    let table = Director::new(Moment(0), 1, "http://127.0.0.1:7072".to_owned().try_into().unwrap());
+    encode(&mut of_directors, &director.beside(&table)).unwrap();
+
+    let [nodes, directors] = [&known, &of_directors].map(|text| manual::metrics::metrics(text));
+    manual::assert_generated("docs/reference/metrics.md", &format!("## Nodes\n\n{nodes}## Directors\n\n{directors}"));
+    let monitoring = manual::read("docs/how-to/monitor.md");
+    let words = monitoring.split(|c: char| !c.is_ascii_lowercase() && c != '_').filter(|it| it.starts_with("tenure_"));
     for word in words.filter(|word| !["tenure_flow_fence", "tenure_rejected"].contains(word)) {
-        assert!(known.lines().any(|line| line.split([' ', '{']).next() == Some(word)), "{word}: {known}");
+        assert!(nodes.contains(&format!("`{word}`")) || directors.contains(&format!("`{word}`")), "{word}: {known}");
     }
-    let alerts = manual.split("```yaml\n").nth(1).and_then(|rest| rest.split("```").next()).unwrap();
+    let alerts = &manual::examples("docs/how-to/monitor.md", "yaml")[0];
     assert!(serde_saphyr::from_str::<Value>(alerts).unwrap()["groups"][0]["rules"].is_array());
 }
 

@@ -1,49 +1,29 @@
-//! The manual says what is so: its commands, documents and settings are read by the code that they are about.
-
-use std::{env, fs, path::PathBuf};
+//! Checks the manual against the code: its commands, documents and settings are parsed by the program itself, and its
+//! reference pages are generated.
 
 use clap::error::ErrorKind;
-use tenure_core::flow::reason;
+use tenure_core::flow::reason::{self, Code};
 
 use super::*;
 use crate::{
+    api::openapi,
     config::RawConfig,
     documents::{Gathered, Template},
     identity::secret::Secrets,
+    manual::{self, assert_generated, examples, pages, read},
 };
 
-/// What people read who run a fleet, from the root of the sources.
-const PAGES: &[&str] = &[
-    "README.md",
-    "docs/operating.md",
-    "docs/flows.md",
-    "docs/backup.md",
-    "docs/catalog.md",
-    "docs/dataspace.md",
-    "docs/deployments.md",
-    "docs/directors.md",
-    "docs/failover.md",
-    "docs/hosts.md",
-    "docs/placement.md",
-    "docs/stores.md",
-    "docs/postgres.md",
-    "docs/sqlite.md",
-    "docs/mongodb.md",
-    "docs/verify.md",
-];
-
-fn place(page: &str) -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../..").join(page)
+/// Returns the YAML examples of all pages that have this top-level key, each with its page.
+fn documents_with(key: &str) -> Vec<(String, String)> {
+    let all =
+        pages().into_iter().flat_map(|page| examples(&page, "yaml").into_iter().map(move |it| (page.clone(), it)));
+    all.filter(|(_, example)| example.lines().any(|line| line.starts_with(key))).collect()
 }
 
-fn read(page: &str) -> String {
-    fs::read_to_string(place(page)).unwrap()
-}
-
-/// The examples in one language.
-fn examples(page: &str, language: &str) -> Vec<String> {
-    let fence = format!("```{language}\n");
-    read(page).split(&fence).skip(1).map(|rest| rest.split("```").next().unwrap().to_owned()).collect()
+fn built() -> clap::Command {
+    let mut root = Cli::command();
+    root.build();
+    root
 }
 
 fn parsed(command: &str) -> Result<Cli, clap::Error> {
@@ -52,11 +32,14 @@ fn parsed(command: &str) -> Result<Cli, clap::Error> {
 
 #[test]
 fn every_command_in_an_example_can_be_typed() {
-    for page in PAGES {
+    for page in &pages() {
         for example in examples(page, "sh") {
-            for line in example.lines().filter(|line| line.starts_with("tenure ")) {
-                let command = [" #", " | ", " > "].iter().fold(line, |line, end| line.split(end).next().unwrap());
-                assert!(parsed(command).is_ok(), "{page}: {line}: {}", parsed(command).err().unwrap());
+            for line in example.replace("\\\n", " ").lines().filter(|line| line.starts_with("tenure ")) {
+                let command =
+                    [" #", " | ", " > ", " < ", " &"].iter().fold(line, |line, end| line.split(end).next().unwrap());
+                // Clap reports `--help` and `--version` as errors that are printed to standard output.
+                let error = parsed(command).err().filter(clap::Error::use_stderr);
+                assert!(error.is_none(), "{page}: {line}: {}", error.unwrap());
             }
         }
     }
@@ -70,7 +53,7 @@ fn every_command_in_a_sentence_is_there() {
         ErrorKind::MissingRequiredArgument,
         ErrorKind::MissingSubcommand,
     ];
-    for page in PAGES {
+    for page in &pages() {
         let text = read(page);
         let sentences = text.split("```").step_by(2);
         let code = sentences.flat_map(|text| text.split('`').skip(1).step_by(2));
@@ -83,76 +66,95 @@ fn every_command_in_a_sentence_is_there() {
 
 #[test]
 fn every_example_of_a_flow_is_one() {
-    let all = ["README.md", "docs/flows.md", "docs/mongodb.md"].map(|page| examples(page, "yaml")).concat();
+    let all = documents_with("id:");
     assert!(all.len() >= 3);
-    for example in all {
-        let read = Gathered::from_text("docs/flows.md", &example);
-        assert_eq!((read.found.len(), read.mistakes), (1, vec![]), "{example}");
+    for (page, example) in all {
+        let read = Gathered::from_text(&page, &example);
+        assert!(!read.found.is_empty() && read.mistakes.is_empty(), "{example}{:?}", read.mistakes);
     }
 }
 
 #[test]
 fn every_example_of_a_catalog_makes_a_flow_of_a_row() {
-    let mut all = examples("docs/catalog.md", "yaml");
-    let first = all[0].clone();
-    let from = first.lines().find_map(|line| line.strip_prefix("from: ")).unwrap();
-    let page = read("docs/catalog.md");
-    let sources = page.lines().filter(|line| line.starts_with("| `{")).filter_map(|line| line.split('`').nth(1));
-    all.extend(sources.map(|source| first.replace(from, source)));
-    assert_eq!(all.len(), 8);
-    let row = r#"{"feed_id": 7, "host": "h", "url": "wss://h/", "api_key": "k", "enabled": true}"#;
-    for example in all {
-        let read = Gathered::from_text("docs/catalog.md", &example);
+    let mut all = documents_with("catalog:");
+    assert!(all.len() >= 2);
+    let page = "docs/reference/catalog-sources.md";
+    let template =
+        r#"{ id: "c.${feed_id}", source: { exec: { name: x } }, codec: { lines: {} }, sink: { stdout: {} } }"#;
+    let text = read(page);
+    let sources = text.lines().filter(|line| line.starts_with("| `{")).filter_map(|line| line.split('`').nth(1));
+    all.extend(sources.map(|source| (page.to_owned(), format!("catalog: c\nfrom: {source}\nflow: {template}\n"))));
+    let row = r#"{"feed_id": 7, "customer": "acme", "host": "h", "url": "wss://h/", "api_key": "k", "enabled": true}"#;
+    for (page, example) in all {
+        let read = Gathered::from_text(&page, &example);
         assert_eq!(read.mistakes, [], "{example}");
         let flow = Template::new(&read.catalogs[0].document).unwrap().fill(1, serde_json::from_str(row).unwrap());
-        assert!(flow.unwrap().unwrap().id.as_str().ends_with(".7"));
+        assert!(flow.unwrap().unwrap().id.as_str().ends_with(".7"), "{example}");
     }
 }
 
 #[test]
 fn every_example_of_settings_is_taken() {
-    for page in ["docs/operating.md", "docs/flows.md", "docs/dataspace.md"] {
-        let all = examples(page, "toml");
-        assert!(!all.is_empty());
-        for example in all {
+    let mut count = 0;
+    for page in &pages() {
+        for example in examples(page, "toml") {
             let mut settings = RawConfig::from_text(page, &example).unwrap();
             settings.secret = Some(Secrets::parse("0123456789abcdef0123456789abcdef"));
-            assert_eq!(settings.check().err(), None, "{example}");
+            assert_eq!(settings.check().err(), None, "{page}: {example}");
+            count += 1;
         }
     }
+    assert!(count >= 3);
 }
 
 #[test]
 fn the_table_of_settings_has_flags_that_exist_and_the_defaults_that_hold() {
-    let page = read("docs/operating.md");
-    let help = parsed("tenure up --help").err().unwrap().to_string();
-    let quoted = |cell: &str| cell.split('`').skip(1).step_by(2).map(str::to_owned).collect::<Vec<_>>();
+    let root = built();
+    let up = root.find_subcommand("up").unwrap();
+    assert_generated("docs/reference/settings.md", &manual::commands::settings(up));
+
+    // The defaults are stated in the help texts, so check that setting them changes nothing.
     let mut defaults = String::new();
-    for row in page.lines().filter(|line| line.starts_with("| `--")) {
-        let cells: Vec<&str> = row.split('|').collect();
-        let flags = quoted(cells[1]);
-        flags.iter().for_each(|flag| assert!(help.contains(&format!("{flag} ")), "{flag}"));
-        for (flag, default) in flags.iter().zip(quoted(cells[2])) {
-            let value = if default.parse::<u64>().is_ok() { default } else { format!("{default:?}") };
-            defaults += &format!("{} = {value}\n", &flag[2..]);
+    for arg in up.get_arguments().filter(|arg| !arg.is_global_set()) {
+        let help = arg.get_help().unwrap().to_string();
+        let Some((_, rest)) = help.split_once("[default: ") else { continue };
+        let (key, value) = (arg.get_long().unwrap(), rest.split(']').next().unwrap().split(", ").next().unwrap());
+        if value.parse::<u64>().is_ok() || value.parse::<bool>().is_ok() {
+            defaults += &format!("{key} = {value}\n");
+        } else if !value.contains(' ') && key != "config" {
+            defaults += &format!("{key} = {value:?}\n");
         }
     }
-    assert_eq!(defaults.lines().count(), 6, "{defaults}");
-    let checked = |text: &str| RawConfig::from_text("docs/operating.md", text).unwrap().check().unwrap();
+    assert!(defaults.lines().count() >= 18, "{defaults}");
+    let checked = |text: &str| RawConfig::from_text("defaults", text).unwrap().check().unwrap();
     assert_eq!(checked(&defaults), checked(""));
 }
 
-/// The table of reasons is what the code says.
 #[test]
 fn the_manual_has_every_reason() {
-    let text = read("docs/operating.md");
-    let (before, rest) = text.split_once("| code | meaning | remedy |\n| --- | --- | --- |\n").unwrap();
-    let known: usize = rest.split_inclusive('\n').take_while(|line| line.starts_with('|')).map(str::len).sum();
-    let rows: String = reason::all().map(|r| format!("| `{}` | {} | {} |\n", r.code, r.meaning, r.remedy)).collect();
-    if env::var_os("UPDATE").is_some() {
-        let head = &text[before.len()..text.len() - rest.len()];
-        fs::write(place("docs/operating.md"), [before, head, &rows, &rest[known..]].concat()).unwrap();
-        return;
+    let row = |code: &str, meaning: &str, remedy: &str| [format!("`{code}`"), meaning.to_owned(), remedy.to_owned()];
+    let rows: Vec<_> = reason::all().map(|it| row(it.code, it.meaning, it.remedy)).collect();
+    let table = |rows: &[[String; 3]]| manual::table(["Code", "Meaning", "What to do"], rows.iter().cloned());
+    let (reasons, moves) = rows.split_at(Code::ALL.len());
+    let text = format!("## Reasons for a flow's state\n\n{}## Reasons for a move\n\n{}", table(reasons), table(moves));
+    assert_generated("docs/reference/reasons.md", &text);
+}
+
+#[test]
+fn the_manual_has_every_command() {
+    assert_generated("docs/reference/commands.md", &manual::commands::commands(&built()));
+}
+
+#[test]
+fn the_manual_has_every_field_of_flows_and_catalogs() {
+    assert_generated("docs/reference/flow-fields.md", &manual::fields::fields(&openapi::flow_schema()));
+    assert_generated("docs/reference/catalog-fields.md", &manual::fields::fields(&openapi::catalog_schema()));
+}
+
+#[test]
+fn the_manual_explains_every_state() {
+    let page = read("docs/concepts/flow-states.md");
+    for state in tenure_core::flow::State::ALL {
+        assert!(page.contains(&format!("\n| `{}` |", state.as_str())), "{state} has no row in the table");
     }
-    assert!(rest[..known] == rows, "docs/operating.md is out of date; UPDATE=1 rewrites its table of reasons");
 }

@@ -111,7 +111,7 @@ pub struct RawConfig {
     /// protected network [default: false].
     #[arg(long, env = "TENURE_INSECURE", num_args = 0..=1, default_missing_value = "true", value_name = "BOOL")]
     pub insecure: Option<bool>,
-    /// The log filter, such as warn or tenure=debug [default: info].
+    /// The log filter, such as warn or tenure=debug [default: info,openraft=off].
     #[arg(long, env = "TENURE_LOG", value_name = "FILTER")]
     pub log: Option<String>,
     /// The format of log lines [default: text].

@@ -157,7 +157,7 @@ fn what_is_wrong_in_the_file_has_its_place() {
     let table = [
         (
             "name = \"n1\"\nnmae = \"n2\"\n",
-            "tenure.toml:2:1: unknown key `nmae`; did you mean `name`? Known here: data, name,",
+            "tenure.toml:2:1: unknown key `nmae`; did you mean `name`? Valid names: data, name,",
         ),
         ("capacity = \"big\"", "tenure.toml:1:12: expected a whole number, found string \"big\""),
         ("role = \"boss\"", "tenure.toml:1:8: unknown name `boss`; known here: all, server, worker"),
@@ -194,7 +194,7 @@ fn settings_are_read_as_people_write_them() {
 
 #[test]
 fn the_short_session_of_the_manual_is_taken() {
-    let manual = include_str!("../../../../docs/failover.md");
+    let manual = crate::manual::read("docs/concepts/failover.md");
     let line = manual.lines().find_map(|line| line.strip_prefix("tenure up ")).unwrap();
     let config = flags(&line.split_whitespace().collect::<Vec<_>>()).check().unwrap();
     assert_eq!(config.timing.ttl, Duration::from_millis(3300));

@@ -186,8 +186,9 @@ fn repetitions(place: &str, fence: Option<&Fence>, tally: &Tally, excuse: Option
     let first = tally.first_repeated?;
     let what = format!("{}, the first at {first}", count(tally.repeated, "duplicate row"));
     let again = fence.is_some_and(|fence| fence.origin > 0);
-    let again = again
-        .then_some("the flow started again from scratch (docs/verify.md explains when), which may store records again");
+    let again = again.then_some(
+        "the flow started again from scratch (see docs/how-to/verify-a-sink.md), which may store records again",
+    );
     let remedy = "the feed sent a record twice or gave two records the same number, a writer bypassed the fence, or \
         another application writes to this table";
     Some(Finding::violation("duplicate", place, what, remedy).unless(again.or(excuse)))

@@ -30,7 +30,7 @@ use crate::sink::{
 const ABORT_MAX: Duration = Duration::from_millis(200);
 
 const ADD_ON_CONFLICT: &str = "; if the feed repeats stored records, set `on_conflict: skip` or `update` in the sink";
-const OTHER_KEY: &str = "; `on_conflict` does not apply to this key (see docs/mongodb.md)";
+const OTHER_KEY: &str = "; `on_conflict` does not apply to this key (see docs/reference/mongodb.md)";
 
 /// Runs the committer's commands until the hub is dropped.
 pub(super) async fn run(shared: Arc<Shared>, mut orders: mpsc::UnboundedReceiver<Order<Encoded>>, answers: Answers) {
