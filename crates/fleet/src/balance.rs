@@ -1,5 +1,4 @@
-//! The closing balance: what the feed server produced, by its own record, against what the database
-//! holds.
+//! The final data check: compares the records that the feed server produced with the rows in the database.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -10,29 +9,29 @@ use std::{
 
 use rusqlite::{Connection, OpenFlags};
 
-/// How sent and stored compare.
+/// The result of comparing the records sent with the rows stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Balance {
-    /// Distinct (feed, seq) produced.
+    /// Number of distinct (feed, seq) pairs that the feed server produced.
     pub sent: u64,
-    /// Distinct (feed, seq) in the database, of those sent.
+    /// Number of produced (feed, seq) pairs that are in the database.
     pub stored: u64,
-    /// Sent, and not in the database.
+    /// Number of records that were sent but are not in the database.
     pub lost: u64,
-    /// Rows beyond the first of a (feed, seq).
+    /// Number of rows that repeat an already counted (feed, seq) pair.
     pub duplicated: u64,
-    /// Rows that were never sent: an unknown feed, or a number that does not exist.
+    /// Number of rows that match no sent record, because the feed or the sequence number does not exist.
     pub strange: u64,
 }
 
 impl Balance {
-    /// True if exactly what was sent is in the database, each once.
+    /// Whether the database holds every sent record exactly once, and nothing else.
     pub fn is_even(&self) -> bool {
         self.lost == 0 && self.duplicated == 0 && self.strange == 0
     }
 }
 
-/// The first four of the five last lines of the demo.
+/// Prints the first four lines of the demo's five-line summary.
 impl fmt::Display for Balance {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Balance { sent, stored, lost, duplicated, .. } = self;
@@ -40,7 +39,7 @@ impl fmt::Display for Balance {
     }
 }
 
-/// Counts rows against what was produced: one bit per record, so that millions of them fit.
+/// Checks rows off against the produced records. Uses one bit per record, so millions of records fit in memory.
 #[derive(Debug)]
 pub struct Count {
     feeds: HashMap<String, SequenceSet>,
@@ -54,7 +53,7 @@ struct SequenceSet {
 }
 
 impl SequenceSet {
-    /// True the first time; none if there is no such record.
+    /// Marks record `seq` as seen. Returns whether this was its first occurrence, or `None` if it was never produced.
     fn mark(&mut self, seq: i64) -> Option<bool> {
         let index = u64::try_from(seq).ok()?.checked_sub(1).filter(|index| *index < self.produced)?;
         let (word, bit) = (&mut self.bits[(index / 64) as usize], 1 << (index % 64));
@@ -65,7 +64,7 @@ impl SequenceSet {
 }
 
 impl Count {
-    /// An empty count against how many records of each feed were produced, numbered from 1.
+    /// Creates an empty counter. `produced` holds the number of records of each feed; records are numbered from 1.
     pub fn of(produced: &BTreeMap<String, u64>) -> Count {
         let seen = |produced: u64| SequenceSet { produced, bits: vec![0; produced.div_ceil(64) as usize] };
         Count {
@@ -83,13 +82,12 @@ impl Count {
         }
     }
 
-    /// The balance of all rows counted.
+    /// Returns the totals for all rows counted.
     pub fn balance(self) -> Balance {
         Balance { lost: self.balance.sent - self.balance.stored, ..self.balance }
     }
 
-    /// The records that no row was counted for, feed by feed, at most `limit` of them: for saying
-    /// what is missing.
+    /// Returns up to `limit` records for which no row was counted, ordered by feed, for use in failure messages.
     pub fn missing(&self, limit: usize) -> Vec<(String, u64)> {
         let mut feeds: Vec<_> = self.feeds.iter().collect();
         feeds.sort_unstable_by_key(|(name, _)| *name);
@@ -101,8 +99,8 @@ impl Count {
     }
 }
 
-/// Counts the rows of an SQLite table with the columns `feed` and `seq`. Changes nothing. A table
-/// that does not exist yet has no rows; any other trouble is an error that names the file.
+/// Counts the rows of an SQLite table with the columns `feed` and `seq`, without modifying the database. A table that
+/// does not exist yet counts as empty. Any other failure returns an error that names the file.
 pub fn count_sqlite(file: &Path, table: &str, produced: &BTreeMap<String, u64>) -> io::Result<Count> {
     let mut count = Count::of(produced);
     if file.exists() {
@@ -111,7 +109,8 @@ pub fn count_sqlite(file: &Path, table: &str, produced: &BTreeMap<String, u64>) 
     Ok(count)
 }
 
-/// How many rows an SQLite table has, quickly: for showing progress, not for the balance.
+/// Estimates the number of rows in an SQLite table from its highest row ID. Use this to show progress, not for the
+/// final check.
 pub fn rows_sqlite(file: &Path, table: &str) -> Option<u64> {
     let connection = open(file).ok()?;
     let sql = format!("SELECT coalesce(max(rowid), 0) FROM {}", quoted(table));

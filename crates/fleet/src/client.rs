@@ -1,5 +1,5 @@
-//! The public HTTP API, as the demo and the process tests use it: nothing here knows more than any
-//! other user could.
+//! A client of the public HTTP API for the demo and the process tests. It uses nothing that is not available to any
+//! other user.
 
 use std::{collections::BTreeMap, fmt, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -8,31 +8,31 @@ use rustls::{ClientConfig, RootCertStore, crypto::ring};
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::Value;
 
-/// How long one call may take. A suspend may wait for two session times.
+/// Timeout for one request. It is long because a suspend request may wait for twice the session TTL.
 const CALL: Duration = Duration::from_secs(30);
-/// How many flows are asked for at once.
+/// Number of flows requested per page.
 const PAGE: usize = 1_000;
 
-/// Why a call brought nothing.
+/// The reason that an API request failed.
 #[derive(Debug)]
 pub enum CallError {
-    /// No answer: it may or may not have happened.
+    /// No response arrived. The request may or may not have taken effect.
     NoAnswer(String),
-    /// An answer that says no.
+    /// The server responded with an error status.
     Refused {
         /// The HTTP status.
         status: u16,
-        /// The `Content-Type` of the answer.
+        /// The `Content-Type` of the response.
         content_type: String,
-        /// The body: a problem document, if it is JSON.
+        /// The response body. A JSON body is a problem document.
         body: String,
     },
-    /// An answer that could not be understood.
+    /// The response could not be parsed.
     Garbled(String),
 }
 
 impl CallError {
-    /// The HTTP status, if there was an answer.
+    /// Returns the HTTP status of an error response.
     pub fn status(&self) -> Option<u16> {
         match self {
             CallError::Refused { status, .. } => Some(*status),
@@ -40,7 +40,7 @@ impl CallError {
         }
     }
 
-    /// The stable `code` of the problem document, if the answer was one.
+    /// Returns the stable `code` field, if the response was a problem document.
     pub fn code(&self) -> Option<String> {
         let CallError::Refused { body, .. } = self else { return None };
         let problem: Value = serde_json::from_str(body).ok()?;
@@ -51,123 +51,123 @@ impl CallError {
 impl fmt::Display for CallError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            CallError::NoAnswer(why) => write!(f, "no answer: {why}"),
-            CallError::Refused { status, body, .. } => write!(f, "refused with {status}: {body}"),
-            CallError::Garbled(why) => write!(f, "an answer that cannot be read: {why}"),
+            CallError::NoAnswer(why) => write!(f, "no response: {why}"),
+            CallError::Refused { status, body, .. } => write!(f, "request failed with status {status}: {body}"),
+            CallError::Garbled(why) => write!(f, "cannot parse the response: {why}"),
         }
     }
 }
 
 impl std::error::Error for CallError {}
 
-/// One flow, as a list tells it.
+/// One entry of the API's list of flows.
 #[derive(Clone, PartialEq, Debug, Deserialize)]
 pub struct FlowInfo {
-    /// Its id.
+    /// The flow's ID.
     pub id: String,
-    /// What it should do: `run`, `suspended` or `terminated`.
+    /// The desired state: `run`, `suspended` or `terminated`.
     pub desired: String,
-    /// What it does.
+    /// The current state.
     pub state: String,
-    /// Why it does not run, if it should.
+    /// The reason that the flow is not running although it should be.
     #[serde(default)]
     pub reason: Option<Value>,
-    /// Its holder.
+    /// The node that the flow is assigned to.
     #[serde(default)]
     pub node: Option<String>,
-    /// The holder's token, `lineage.epoch.attempt`.
+    /// The holder's fencing token, as `lineage.epoch.attempt`.
     #[serde(default)]
     pub token: Option<String>,
-    /// Rises with each change of the specification.
+    /// A counter that increases with each change to the flow's specification.
     #[serde(default)]
     pub generation: u64,
 }
 
 impl FlowInfo {
-    /// The epoch of its token: rises by one with each change of holder.
+    /// Returns the epoch of the fencing token, which increases by one each time the holder changes.
     pub fn epoch(&self) -> Option<u64> {
         self.token.as_ref()?.split('.').nth(1)?.parse().ok()
     }
 }
 
-/// One node, as a list tells it.
+/// One entry of the API's list of nodes.
 #[derive(Clone, PartialEq, Debug, Deserialize)]
 pub struct NodeInfo {
-    /// Its name.
+    /// The node's name.
     pub name: String,
-    /// How many flows are assigned to it.
+    /// Number of flows assigned to the node.
     #[serde(default)]
     pub flows: u64,
-    /// How many of them run.
+    /// Number of assigned flows that are running.
     #[serde(default)]
     pub running: u64,
-    /// True for the coordinator.
+    /// Whether the node is the coordinator.
     #[serde(default)]
     pub coordinator: bool,
-    /// True for the leader of the store's raft group.
+    /// Whether the node is the leader of the store's Raft group.
     #[serde(default)]
     pub raft_leader: bool,
-    /// `live`, `suspected`, `leaving`, `silent` or `gone`.
+    /// The node's state: `live`, `suspected`, `leaving`, `silent` or `gone`.
     #[serde(default)]
     pub state: String,
 }
 
-/// The cluster as a whole.
+/// The status of the cluster.
 #[derive(Clone, PartialEq, Debug, Deserialize)]
 pub struct ClusterInfo {
     /// The name of the coordinator.
     #[serde(default)]
     pub coordinator: Option<String>,
-    /// The store's replication.
+    /// The store's replication status.
     #[serde(default)]
     pub raft: Option<RaftInfo>,
-    /// The store's revision: rises by one with each commit.
+    /// The store's revision, which increases by one with each commit.
     #[serde(default)]
     pub revision: u64,
-    /// True if the store can commit.
+    /// Whether the store has a quorum and can commit.
     #[serde(default)]
     pub quorum: bool,
 }
 
 impl ClusterInfo {
-    /// The name of the raft leader.
+    /// Returns the name of the Raft leader.
     pub fn leader(&self) -> Option<&str> {
         self.raft.as_ref()?.leader.as_deref()
     }
 
-    /// The names of the voters.
+    /// Returns the names of the Raft voters.
     pub fn voters(&self) -> &[String] {
         self.raft.as_ref().map_or(&[], |raft| &raft.voters)
     }
 }
 
-/// The replication of the embedded store.
+/// The Raft status of the embedded store.
 #[derive(Clone, PartialEq, Debug, Deserialize)]
 pub struct RaftInfo {
     /// The name of the leader.
     #[serde(default)]
     pub leader: Option<String>,
-    /// The term.
+    /// The current Raft term.
     #[serde(default)]
     pub term: u64,
     /// Names of the voters.
     #[serde(default)]
     pub voters: Vec<String>,
-    /// Names of those that follow without a vote.
+    /// Names of the learners, which replicate the log but do not vote.
     #[serde(default)]
     pub learners: Vec<String>,
 }
 
-/// What became of many flows applied in one call.
+/// The result of applying many flows in one request.
 #[derive(Clone, PartialEq, Debug, Deserialize)]
 pub struct Applied {
-    /// Created or changed.
+    /// Number of flows that were created or changed.
     #[serde(default)]
     pub applied: u64,
-    /// As they were already.
+    /// Number of flows that were already up to date.
     #[serde(default)]
     pub unchanged: u64,
-    /// Not applied.
+    /// Number of flows that could not be applied.
     #[serde(default)]
     pub failed: u64,
     /// Each flow's outcome.
@@ -187,7 +187,7 @@ struct Nodes {
     nodes: Vec<NodeInfo>,
 }
 
-/// The API of one node.
+/// A client of one node's HTTP API.
 #[derive(Clone, Debug)]
 pub struct Api {
     http: Client,
@@ -195,24 +195,24 @@ pub struct Api {
 }
 
 impl Api {
-    /// The API at that address.
+    /// Creates a client of the API at `address`.
     pub fn at(address: SocketAddr) -> Api {
-        // Only a broken TLS set-up can fail here, and this client has none.
+        // Building fails only if the TLS configuration is broken, and this client does not use TLS.
         let http = plain().timeout(CALL).build().unwrap_or_default();
         Api { http, address }
     }
 
-    /// Where it is.
+    /// Returns the address of the API.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// The same API with another bound on each call.
+    /// Returns a client of the same API with a different request timeout.
     pub fn patient(&self, call: Duration) -> Api {
         Api { http: plain().timeout(call).build().unwrap_or_default(), ..*self }
     }
 
-    /// Any call: the answer's body if the status is a success, else an error.
+    /// Sends a request. Returns the response body if the status indicates success, and an error otherwise.
     pub async fn call(&self, method: Method, path: &str, body: Option<(&str, String)>) -> Result<String, CallError> {
         let mut request = self.http.request(method, format!("http://{}{path}", self.address));
         if let Some((content_type, body)) = body {
@@ -226,22 +226,22 @@ impl Api {
         read(&self.call(Method::GET, path, None).await?)
     }
 
-    /// True if the node says that it serves.
+    /// Whether the node reports that it is ready.
     pub async fn is_ready(&self) -> bool {
         self.call(Method::GET, "/readyz", None).await.is_ok()
     }
 
-    /// The cluster as this node knows it.
+    /// Returns the cluster's status as this node sees it.
     pub async fn cluster(&self) -> Result<ClusterInfo, CallError> {
         self.get("/v1/cluster").await
     }
 
-    /// All nodes.
+    /// Lists all nodes.
     pub async fn nodes(&self) -> Result<Vec<NodeInfo>, CallError> {
         self.get::<Nodes>("/v1/nodes").await.map(|answer| answer.nodes)
     }
 
-    /// All flows by id, page by page.
+    /// Fetches all flows, page by page, and returns them by ID.
     pub async fn flows(&self) -> Result<BTreeMap<String, FlowInfo>, CallError> {
         let mut all = BTreeMap::new();
         let mut cursor = String::new();
@@ -255,7 +255,7 @@ impl Api {
         }
     }
 
-    /// Everything about one flow.
+    /// Returns the details of one flow.
     pub async fn flow(&self, id: &str) -> Result<Value, CallError> {
         self.get(&format!("/v1/flows/{id}")).await
     }
@@ -267,20 +267,20 @@ impl Api {
         read(&self.call(Method::PUT, &format!("/v1/flows/{id}"), body).await?)
     }
 
-    /// Applies many flows in one call.
+    /// Applies many flows in one request.
     pub async fn apply(&self, documents: &[Value]) -> Result<Applied, CallError> {
         let lines: String = documents.iter().map(|document| format!("{document}\n")).collect();
         read(&self.call(Method::POST, "/v1/flows", Some(("application/x-ndjson", lines))).await?)
     }
 
-    /// `suspend`, `resume`, `terminate` or `restart` one flow. The answer to suspend and terminate
-    /// comes when it has stopped.
+    /// Sends `suspend`, `resume`, `terminate` or `restart` for one flow. Suspend and terminate return once the flow has
+    /// stopped.
     pub async fn tell(&self, id: &str, verb: &str) -> Result<Value, CallError> {
         read(&self.call(Method::POST, &format!("/v1/flows/{id}/{verb}"), None).await?)
     }
 
-    /// The sum of all samples of a counter or gauge, over whatever labels it has; none if the node
-    /// has no such metric. `name` is the whole name of the sample, `_total` included.
+    /// Returns the sum of a counter or gauge across all its labels, or `None` if the node has no such metric. `name` is
+    /// the full sample name, including any `_total` suffix.
     pub async fn metric(&self, name: &str) -> Result<Option<f64>, CallError> {
         let text = self.call(Method::GET, "/metrics", None).await?;
         Ok(sum(&text, name))
@@ -299,10 +299,10 @@ fn sum(text: &str, name: &str) -> Option<f64> {
     values.reduce(|a, b| a + b)
 }
 
-/// For HTTP without TLS: it trusts nobody.
+/// Returns a client builder for plain HTTP. It has no root certificates, so any TLS connection fails.
 fn plain() -> ClientBuilder {
     let tls = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
-    let tls = tls.with_safe_default_protocol_versions().expect("the provider has the usual versions");
+    let tls = tls.with_safe_default_protocol_versions().expect("the ring provider supports the default TLS versions");
     let tls = tls.with_root_certificates(RootCertStore::empty()).with_no_client_auth();
     Client::builder().no_proxy().tls_backend_preconfigured(tls)
 }

@@ -6,10 +6,10 @@ use serde_json::{Value, json};
 
 use super::feeds::FeedServer;
 
-/// The table that the flows fill.
+/// The table that the flows write to.
 pub const TABLE: &str = "trades";
 
-/// How a flow reads its feed.
+/// The transport over which a flow reads its feed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Way {
     /// A TCP connection.
@@ -18,7 +18,7 @@ pub enum Way {
     WebSocket,
 }
 
-/// An SQLite sink in that file.
+/// Returns an SQLite sink that writes to `file`.
 pub fn sqlite(file: &Path) -> Value {
     json!({ "sqlite": {
         "path": file,
@@ -27,7 +27,7 @@ pub fn sqlite(file: &Path) -> Value {
     }})
 }
 
-/// A PostgreSQL sink whose connection string is in that environment variable of each node.
+/// Returns a PostgreSQL sink that reads its connection string from the environment variable `variable` on each node.
 pub fn postgres(variable: &str) -> Value {
     json!({ "postgres": {
         "url": { "env": variable },
@@ -41,7 +41,7 @@ pub fn postgres(variable: &str) -> Value {
     }})
 }
 
-/// The flow that reads feed `number` of a server into a sink; its id is the feed's name.
+/// Returns a flow document that copies feed `number` of `server` into `sink`. The flow's ID is the feed's name.
 pub fn flow(server: &FeedServer, number: usize, way: Way, sink: &Value) -> Value {
     let hello = "SUBSCRIBE {feed} FROM {position}\n";
     let address = server.address().to_string();

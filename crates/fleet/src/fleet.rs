@@ -16,8 +16,8 @@ use super::{
     process::{NodePlan, NodeProcess},
 };
 
-/// Nodes `n1`, `n2` and so on, each with a data directory and a log below one directory. All are
-/// killed when it is dropped; the directory stays.
+/// A cluster of nodes named `n1`, `n2` and so on, whose data directories and logs are in one directory. Dropping it
+/// kills all nodes but leaves the directory in place.
 #[derive(Debug)]
 pub struct Fleet {
     program: PathBuf,
@@ -35,14 +35,14 @@ struct Member {
 }
 
 impl Fleet {
-    /// No nodes yet, in an existing directory.
+    /// Creates a fleet without any nodes. `dir` must already exist.
     pub fn new(program: &Path, dir: &Path) -> io::Result<Fleet> {
         raise_limit();
         Ok(Fleet { program: program.into(), dir: dir.into(), ports: Ports::new()?, members: Vec::new() })
     }
 
-    /// Plans one more node, which joins the first one, and gives its number. `extra` are further
-    /// arguments of `tenure up`. It is not started yet.
+    /// Configures another node, which will join the first one, and returns its index without starting it. `extra` holds
+    /// additional arguments for `tenure up`.
     pub fn plan(&mut self, extra: &[&str], env: &[(String, String)]) -> io::Result<usize> {
         let name = format!("n{}", self.members.len() + 1);
         let plan = NodePlan {
@@ -61,48 +61,49 @@ impl Fleet {
         Ok(self.members.len() - 1)
     }
 
-    /// The numbers of all nodes.
+    /// Returns the indexes of all nodes.
     pub fn all(&self) -> std::ops::Range<usize> {
         0..self.members.len()
     }
 
-    /// Where data and logs are.
+    /// Returns the directory that holds the nodes' data and logs.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// How a node is started.
+    /// Returns a node's launch configuration.
     pub fn plan_of(&self, node: usize) -> &NodePlan {
         &self.members[node].plan
     }
 
-    /// How a node is started the next time; another program makes it another release.
+    /// Returns a node's launch configuration, to change it for the next start. Set `program` to run a different
+    /// release.
     pub fn plan_mut(&mut self, node: usize) -> &mut NodePlan {
         &mut self.members[node].plan
     }
 
-    /// Its name.
+    /// Returns a node's name.
     pub fn name(&self, node: usize) -> &str {
         &self.members[node].plan.name
     }
 
-    /// The node of that name.
+    /// Returns the index of the node with the given name.
     pub fn number(&self, name: &str) -> Option<usize> {
         self.members.iter().position(|member| member.plan.name == name)
     }
 
-    /// Its API.
+    /// Returns a client of a node's API.
     pub fn api(&self, node: usize) -> &Api {
         &self.members[node].api
     }
 
-    /// Its process, if one was started and not killed.
+    /// Returns a node's process, if the node has been started and not killed.
     pub fn process(&mut self, node: usize) -> Option<&mut NodeProcess> {
         self.members[node].process.as_mut()
     }
 
-    /// Starts a node, or starts it again with the same name, addresses and data. See
-    /// [`NodePlan::start`] about the thread that calls this.
+    /// Starts a node, or restarts it with the same name, addresses and data. The node dies with the calling thread; see
+    /// [`NodePlan::start`].
     pub fn start(&mut self, node: usize) -> io::Result<()> {
         let member = &mut self.members[node];
         member.process = None;
@@ -111,29 +112,29 @@ impl Fleet {
         Ok(())
     }
 
-    /// SIGKILL; returns when the process is gone.
+    /// Kills a node with SIGKILL and waits for the process to exit.
     pub fn kill(&mut self, node: usize) -> io::Result<()> {
         self.members[node].process.take().map_or(Ok(()), |mut process| process.kill())
     }
 
-    /// SIGSTOP: frozen in the middle of whatever it does.
+    /// Freezes a node with SIGSTOP.
     pub fn freeze(&mut self, node: usize) -> io::Result<()> {
         self.members[node].frozen = true;
         self.signal(node, Signal::STOP)
     }
 
-    /// SIGCONT: goes on as if nothing had happened.
+    /// Resumes a frozen node with SIGCONT.
     pub fn thaw(&mut self, node: usize) -> io::Result<()> {
         self.members[node].frozen = false;
         self.signal(node, Signal::CONT)
     }
 
-    /// Any signal.
+    /// Sends a signal to a node's process, if it has one.
     pub fn signal(&mut self, node: usize, signal: Signal) -> io::Result<()> {
         self.process(node).map_or(Ok(()), |process| process.signal(signal))
     }
 
-    /// The nodes whose processes run and are not frozen.
+    /// Returns the nodes whose processes are running and not frozen.
     pub fn awake(&mut self) -> Vec<usize> {
         let awake = |member: &mut Member| {
             !member.frozen && member.process.as_mut().is_some_and(|process| matches!(process.ended(), Ok(None)))
@@ -141,7 +142,7 @@ impl Fleet {
         self.members.iter_mut().enumerate().filter_map(|(node, member)| awake(member).then_some(node)).collect()
     }
 
-    /// An error that shows the log if a node that was started, and not killed, has ended by itself.
+    /// Returns an error, with the end of the node's log, if a node has exited without being killed.
     pub fn check(&mut self) -> io::Result<()> {
         for member in &mut self.members {
             if let Some(process) = &mut member.process
@@ -149,14 +150,15 @@ impl Fleet {
             {
                 let NodePlan { name, log, .. } = &member.plan;
                 let words = member.plan.last_words(10);
-                let what = format!("node {name} ended by itself ({status}); its log {} ends:\n{words}", log.display());
+                let what =
+                    format!("node {name} exited unexpectedly ({status}); last lines of {}:\n{words}", log.display());
                 return Err(io::Error::other(what));
             }
         }
         Ok(())
     }
 
-    /// Waits until a node says that it serves.
+    /// Waits until a node reports that it is ready.
     pub async fn ready(&mut self, node: usize, within: Duration) -> io::Result<()> {
         let deadline = Instant::now() + within;
         while !self.api(node).patient(Duration::from_secs(2)).is_ready().await {
@@ -165,7 +167,7 @@ impl Fleet {
                 let NodePlan { name, log, .. } = self.plan_of(node);
                 let words = self.plan_of(node).last_words(10);
                 let what =
-                    format!("node {name} was not ready within {within:?}; its log {} ends:\n{words}", log.display());
+                    format!("node {name} was not ready within {within:?}; last lines of {}:\n{words}", log.display());
                 return Err(io::Error::new(io::ErrorKind::TimedOut, what));
             }
             sleep(Duration::from_millis(50)).await;
@@ -173,7 +175,7 @@ impl Fleet {
         Ok(())
     }
 
-    /// Waits until that many nodes vote.
+    /// Waits until the cluster has exactly `count` Raft voters.
     pub async fn voters(&mut self, count: usize, within: Duration) -> io::Result<()> {
         let deadline = Instant::now() + within;
         loop {
@@ -183,14 +185,17 @@ impl Fleet {
             }
             self.check()?;
             if Instant::now() > deadline {
-                let what = format!("{seen} of {count} nodes vote after {within:?}; logs are in {}", self.dir.display());
+                let what = format!(
+                    "the cluster has {seen} Raft voters after {within:?}, expected {count}; logs are in {}",
+                    self.dir.display()
+                );
                 return Err(io::Error::new(io::ErrorKind::TimedOut, what));
             }
             sleep(Duration::from_millis(50)).await;
         }
     }
 
-    /// The cluster, as the first node tells it that has an answer.
+    /// Returns the cluster's status from the first node that responds.
     pub async fn cluster(&mut self) -> Option<ClusterInfo> {
         for node in self.awake() {
             if let Ok(cluster) = self.api(node).patient(Duration::from_secs(2)).cluster().await {
@@ -200,7 +205,7 @@ impl Fleet {
         None
     }
 
-    /// The nodes, as the first node tells it that has an answer.
+    /// Returns the list of nodes from the first node that responds.
     pub async fn nodes(&mut self) -> Option<Vec<NodeInfo>> {
         for node in self.awake() {
             if let Ok(nodes) = self.api(node).patient(Duration::from_secs(2)).nodes().await {
@@ -210,8 +215,8 @@ impl Fleet {
         None
     }
 
-    /// Ends all nodes: SIGTERM, after half the time another one (nobody is left to hand flows to,
-    /// so they need not try for long), and SIGKILL for who has not ended `within` the time.
+    /// Shuts down all nodes. Sends SIGTERM, then a second SIGTERM after half the timeout, because no node is left to
+    /// hand flows over to. Nodes that are still running after the full timeout get SIGKILL.
     pub async fn end(&mut self, within: Duration) -> io::Result<()> {
         for node in self.all() {
             self.thaw(node)?;

@@ -1,5 +1,5 @@
-//! A small fleet on one machine, and what it needs around it: [`feeds`] is the upstream, [`fleet`] the cluster of
-//! real processes, [`client`] its public API, [`balance`] the judge of what was stored.
+//! Runs a small cluster on one machine, for the demo and the tests. [`feeds`] is the upstream, [`fleet`] runs the node
+//! processes, [`client`] calls their public API, and [`balance`] checks the stored data.
 
 pub mod balance;
 pub mod client;

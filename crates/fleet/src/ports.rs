@@ -1,4 +1,4 @@
-//! Loopback ports that a node can have again after it was killed.
+//! Allocates loopback ports that will still be free when a killed node restarts.
 
 use std::{
     collections::VecDeque,
@@ -9,19 +9,20 @@ use std::{
 
 use tenure_core::moment::Dice;
 
-/// Where the search begins; below are ports that well-known programs like to use.
+/// The lowest port to allocate. Well-known programs often use lower ones.
 const LOWEST: u64 = 12_000;
-/// The usual lowest port of outgoing connections, where the system does not tell.
+/// The usual start of the ephemeral port range, used if the system does not report it.
 const EPHEMERAL: u64 = 32_768;
-/// So many of the latest ports are not given out again. It is less than the smallest range that is searched.
+/// Number of recently allocated ports that are not handed out again. It is less than the smallest range that is
+/// searched.
 const REMEMBERED: usize = 900;
 
-/// The latest ports of all searches in this process. A port looks free until its node has started, and while that is down.
+/// The ports most recently allocated in this process. They must be remembered because a node's port looks free before
+/// the node starts and while it is down.
 static GIVEN: Mutex<VecDeque<u64>> = Mutex::new(VecDeque::new());
 
-/// Loopback addresses that are free now. They lie below the range from which the system picks ports
-/// for outgoing connections: a node that is restarted finds its port free although thousands of
-/// connections were made in between.
+/// Allocates free loopback addresses. The ports are below the ephemeral range that the system uses for outgoing
+/// connections, so a restarted node finds its port free even after thousands of connections have been made.
 #[derive(Debug)]
 pub struct Ports {
     dice: Dice,
@@ -29,14 +30,14 @@ pub struct Ports {
 }
 
 impl Ports {
-    /// A search with dice of its own.
+    /// Creates an allocator with its own randomly seeded RNG.
     pub fn new() -> io::Result<Ports> {
         let mut seed = [0; 8];
         getrandom::fill(&mut seed).map_err(io::Error::other)?;
         Ok(Ports { dice: Dice::from_seed(u64::from_le_bytes(seed)), ephemeral: ephemeral() })
     }
 
-    /// The next free one. Errors if a thousand attempts find none.
+    /// Returns a free address. Fails if none is found in 1,000 attempts.
     pub fn free(&mut self) -> io::Result<SocketAddr> {
         let span = self.ephemeral.saturating_sub(LOWEST).max(1);
         let mut given = GIVEN.lock().unwrap_or_else(PoisonError::into_inner);
@@ -49,14 +50,14 @@ impl Ports {
                 return Ok(address);
             }
         }
-        Err(io::Error::other("no free loopback port was found in a thousand attempts"))
+        Err(io::Error::other("cannot find a free loopback port after 1,000 attempts"))
     }
 }
 
 fn ephemeral() -> u64 {
     let range = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
     let lowest = range.split_whitespace().next().and_then(|low| low.parse().ok());
-    // Where outgoing ports begin very low there is nothing to be gained by going below.
+    // If the ephemeral range starts very low, there are too few ports below it, so use the default limit.
     lowest.filter(|low| *low > LOWEST + 1_000).unwrap_or(EPHEMERAL)
 }
 

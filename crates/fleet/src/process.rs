@@ -1,4 +1,5 @@
-//! Nodes as real processes: started, killed, frozen and ended by their id, and never left behind.
+//! Runs nodes as real processes that can be started, killed, frozen and shut down by process ID. They never outlive
+//! their parent.
 
 use std::{
     ffi::OsString,
@@ -14,33 +15,33 @@ use std::{
 use rustix::process::{Pid, Signal, getppid, kill_process, set_parent_process_death_signal};
 use tokio::time::{Instant, sleep};
 
-/// How a node process is started, each time again.
+/// The launch configuration of a node process, used for every start.
 #[derive(Clone, Debug)]
 pub struct NodePlan {
     /// The `tenure` executable.
     pub program: PathBuf,
-    /// The directory it runs in; none means the one that we run in.
+    /// The working directory, or `None` to inherit the current one.
     pub dir: Option<PathBuf>,
-    /// Its name in the cluster.
+    /// The node's name in the cluster.
     pub name: String,
-    /// Its data directory.
+    /// The node's data directory.
     pub data: PathBuf,
-    /// Where its output goes; appended to at each start.
+    /// The file that receives the node's output. Each start appends to it.
     pub log: PathBuf,
-    /// Where its API listens.
+    /// The address that the node's API listens on.
     pub api: SocketAddr,
-    /// Where other nodes reach it.
+    /// The address at which other nodes reach this node.
     pub peer: SocketAddr,
-    /// The peer addresses of nodes to join; none starts a cluster of its own.
+    /// The peer addresses of the nodes to join. If this is empty, the node bootstraps a new cluster.
     pub join: Vec<SocketAddr>,
-    /// Further arguments of `tenure up`.
+    /// Additional arguments for `tenure up`.
     pub extra: Vec<String>,
-    /// Environment of the process, beyond what it inherits.
+    /// Environment variables to set in addition to the inherited ones.
     pub env: Vec<(String, String)>,
 }
 
 impl NodePlan {
-    /// The arguments, from `up` on.
+    /// Returns the command-line arguments, starting with `up`.
     fn arguments(&self) -> Vec<OsString> {
         let mut all: Vec<OsString> = vec!["up".into(), "--data".into(), self.data.clone().into()];
         let mut option = |name: &str, value: String| all.extend([name.into(), value.into()]);
@@ -52,13 +53,13 @@ impl NodePlan {
         all
     }
 
-    /// Starts it. It dies with the thread that calls this, so call it from one that lives as long
-    /// as the node should: never from a short-lived helper thread.
+    /// Starts the node. The process is killed when the calling thread exits, so call this from a thread that lives as
+    /// long as the node should, never from a short-lived helper thread.
     pub fn start(&self) -> io::Result<NodeProcess> {
         self.start_with(self.arguments())
     }
 
-    /// The same with another command than `up`, such as a director's.
+    /// Like `start`, but with the given arguments instead of `up`, for example to run a director.
     pub fn start_with(&self, arguments: Vec<OsString>) -> io::Result<NodeProcess> {
         let log = File::options().create(true).append(true).open(&self.log)?;
         let mut command = Command::new(&self.program);
@@ -69,7 +70,8 @@ impl NodePlan {
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)
-            // A group of its own: Ctrl-C in the terminal is for us, and we end nodes in our order.
+            // Use a separate process group, so that Ctrl-C in the terminal reaches only this process, which then shuts
+            // the nodes down in its own order.
             .process_group(0);
         if let Some(dir) = &self.dir {
             command.current_dir(dir);
@@ -78,7 +80,7 @@ impl NodePlan {
         Ok(NodeProcess { child, ended: None })
     }
 
-    /// The last lines of its output, long ones cut, for saying what went wrong.
+    /// Returns the last lines of the node's output, with long lines truncated, for use in error messages.
     pub fn last_words(&self, lines: usize) -> String {
         let text =
             std::fs::read(&self.log).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default();
@@ -91,7 +93,7 @@ fn explain(program: &Path, error: io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("cannot start {}: {error}", program.display()))
 }
 
-/// One life of a node. Dropping it kills the process and waits until it is gone.
+/// One run of a node. Dropping it kills the process and waits for it to exit.
 #[derive(Debug)]
 pub struct NodeProcess {
     child: Child,
@@ -99,12 +101,12 @@ pub struct NodeProcess {
 }
 
 impl NodeProcess {
-    /// Its process id.
+    /// Returns the process ID.
     pub fn id(&self) -> u32 {
         self.child.id()
     }
 
-    /// How it ended, if it has.
+    /// Returns the exit status, if the process has exited.
     pub fn ended(&mut self) -> io::Result<Option<ExitStatus>> {
         if self.ended.is_none() {
             self.ended = self.child.try_wait()?;
@@ -112,7 +114,7 @@ impl NodeProcess {
         Ok(self.ended)
     }
 
-    /// Sends a signal. Nothing happens if the process has ended: its id may be another's by now.
+    /// Sends a signal. Does nothing if the process has exited, because its ID may have been reused.
     pub fn signal(&mut self, signal: Signal) -> io::Result<()> {
         if self.ended()?.is_none()
             && let Some(pid) = i32::try_from(self.id()).ok().and_then(Pid::from_raw)
@@ -122,14 +124,14 @@ impl NodeProcess {
         Ok(())
     }
 
-    /// SIGKILL, and waits until the system has taken everything back.
+    /// Sends SIGKILL and waits until the process has been reaped.
     pub fn kill(&mut self) -> io::Result<()> {
         self.signal(Signal::KILL)?;
         self.ended = Some(self.child.wait()?);
         Ok(())
     }
 
-    /// Waits for its end; none if it still runs after `within`.
+    /// Waits for the process to exit. Returns `None` if it is still running after `timeout`.
     pub async fn end_within(&mut self, within: Duration) -> io::Result<Option<ExitStatus>> {
         let deadline = Instant::now() + within;
         while self.ended()?.is_none() && Instant::now() < deadline {
@@ -138,7 +140,7 @@ impl NodeProcess {
         Ok(self.ended)
     }
 
-    /// Resident memory in bytes, as the system counts it; none if the process has ended.
+    /// Returns the resident set size in bytes, or `None` if the process has exited.
     pub fn memory(&self) -> Option<u64> {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.id())).ok()?;
         let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
@@ -148,16 +150,16 @@ impl NodeProcess {
 
 impl Drop for NodeProcess {
     fn drop(&mut self) {
-        // SIGKILL ends a frozen process, too. There is nobody left to tell about an error.
+        // SIGKILL also works on a frozen process. An error cannot be reported from `drop`.
         let _gone = self.kill();
     }
 }
 
-/// The other side of [`NodePlan::start`]: ties this process's life to its parent's, then becomes
-/// `tenure` with the arguments given. Returns only if that fails.
+/// The child's side of [`NodePlan::start`]. Arranges for this process to be killed when its parent dies, then executes
+/// `tenure` with the given arguments. Returns only on failure.
 pub fn become_child_of(parent: u32, arguments: &[OsString]) -> io::Result<ExitCode> {
     set_parent_process_death_signal(Some(Signal::KILL))?;
-    // The parent may have died before the line above; then nobody would ever send the signal.
+    // If the parent died before the call above, the signal would never be sent.
     if getppid().map(|pid| pid.as_raw_nonzero().get() as u32) != Some(parent) {
         return Ok(ExitCode::FAILURE);
     }

@@ -1,4 +1,4 @@
-//! Chromium without a window, for pages that are to be tried as people use them.
+//! Headless Chromium, for testing web pages as a user sees them.
 
 use std::{
     fs,
@@ -12,13 +12,13 @@ use std::{
 
 use crate::server::GUARD;
 
-/// How long it may take to come up. Generous: test machines are busy.
+/// Maximum time to wait for the browser to start. It is generous because test machines are busy.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// What it is called by those who pack it.
+/// The names under which distributions install the browser.
 const PROGRAMS: [&str; 3] = ["chromium", "chromium-browser", "google-chrome"];
 
-/// A running browser with a profile of its own. It reaches this machine and no other, and ends when this is dropped, or
-/// the test's process is gone.
+/// A running browser with its own profile. It can only reach this machine, and exits when this value is dropped or the
+/// test process dies.
 #[derive(Debug)]
 pub struct Chromium {
     port: u16,
@@ -27,21 +27,22 @@ pub struct Chromium {
 }
 
 impl Chromium {
-    /// Starts one. Takes a second.
+    /// Starts a browser, which takes about a second.
     ///
     /// # Panics
-    /// If it is not installed, or does not come up.
+    ///
+    /// If Chromium is not installed or fails to start.
     pub fn start() -> Chromium {
         let path = std::env::var_os("PATH").unwrap_or_default();
         let program = PROGRAMS.iter().find(|name| std::env::split_paths(&path).any(|dir| dir.join(name).exists()));
         let program = program.expect("Chromium is installed (Debian: apt-get install chromium)");
-        // The guard removes it, because the browser writes there until it has ended.
+        // The guard script removes the profile directory, because the browser writes to it until it exits.
         let profile = tempfile::Builder::new().prefix("tenure-browser-").tempdir().expect("a directory").keep();
         let log = fs::File::create(profile.join("log")).expect("the log");
         let mut command = Command::new("sh");
         command.env("END_WITH", "TERM").args(["-c", GUARD]).arg(&profile).arg(program);
         command.args(["--headless=new", "--disable-gpu", "--no-first-run", "--disable-background-networking"]);
-        // Its sandbox needs rights that containers do not give, and it sees pages of ours only.
+        // The sandbox requires privileges that containers do not grant, and the browser only loads our own pages.
         command.args(["--no-sandbox", "--disable-dev-shm-usage", "--remote-debugging-port=0"]);
         command.arg("--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1");
         command.arg(format!("--user-data-dir={}", profile.display())).arg("about:blank");
@@ -51,18 +52,18 @@ impl Chromium {
         Chromium { port, path, guard }
     }
 
-    /// Where it listens.
+    /// Returns the address of the browser's debugging port.
     pub fn address(&self) -> SocketAddr {
         SocketAddr::from(([127, 0, 0, 1], self.port))
     }
 
-    /// The WebSocket of its debugging protocol.
+    /// Returns the WebSocket URL of the browser's DevTools Protocol endpoint.
     pub fn endpoint(&self) -> String {
         format!("ws://{}{}", self.address(), self.path)
     }
 }
 
-/// Waits until it says where its debugging protocol is: the port, and the path.
+/// Waits until the browser has written the port and path of its DevTools endpoint, and returns them.
 fn listening(profile: &Path) -> (u16, String) {
     let start = Instant::now();
     loop {
@@ -71,14 +72,14 @@ fn listening(profile: &Path) -> (u16, String) {
             return (port.parse().expect("a port"), path.trim().to_owned());
         }
         let log = || fs::read_to_string(profile.join("log")).unwrap_or_default();
-        assert!(start.elapsed() < PATIENCE, "the browser did not come up; it said:\n{}", log());
+        assert!(start.elapsed() < PATIENCE, "the browser did not start; its log:\n{}", log());
         thread::sleep(Duration::from_millis(20));
     }
 }
 
 impl Drop for Chromium {
     fn drop(&mut self) {
-        // Its guard ends it when nobody speaks to it any more.
+        // Closing the guard script's standard input makes it stop the browser.
         drop(self.guard.stdin.take());
         let _ended = self.guard.wait();
     }

@@ -1,4 +1,5 @@
-//! DynamoDB Local: Amazon's own server for tests. Its licence forbids passing it on, so everybody fetches it.
+//! Runs DynamoDB Local, Amazon's server for testing. Its licence forbids redistribution, so each developer has to
+//! download it.
 
 use std::{
     fs, io,
@@ -13,13 +14,13 @@ use std::{
 
 use crate::{network, server::GUARD};
 
-/// Names the program.
+/// The environment variable that holds the path of `DynamoDBLocal.jar`.
 const VARIABLE: &str = "TENURE_DYNAMODB_LOCAL";
-/// How long it may take to come up. Generous: test machines are busy.
+/// Maximum time to wait for the server to start. It is generous because test machines are busy.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A running DynamoDB Local without any table. It takes every key, and forgets everything when it ends: when this is
-/// dropped, or the test's process is gone.
+/// A running DynamoDB Local server without any tables. It accepts any access key and keeps its data in memory only. It
+/// exits when this value is dropped or the test process dies.
 #[derive(Debug)]
 pub struct DynamoDbLocal {
     _dir: tempfile::TempDir,
@@ -28,14 +29,18 @@ pub struct DynamoDbLocal {
 }
 
 impl DynamoDbLocal {
-    /// Starts one. Takes two seconds.
+    /// Starts a server, which takes about two seconds.
     ///
     /// # Panics
-    /// If it is not installed, or does not come up; the message says what to do.
+    ///
+    /// If DynamoDB Local is not installed or fails to start. The message explains what to do.
     pub fn start() -> DynamoDbLocal {
         let program = std::env::var_os(VARIABLE).map(PathBuf::from).filter(|program| program.is_file());
         let program = program.unwrap_or_else(|| {
-            panic!("{VARIABLE} names DynamoDBLocal.jar; `cargo xtask dynamodb` installs it and says where")
+            panic!(
+                "set {VARIABLE} to the path of DynamoDBLocal.jar; `cargo xtask dynamodb` installs it and prints \
+                 the path"
+            )
         });
         let dir = tempfile::Builder::new().prefix("tenure-dynamodb-").tempdir().expect("a temporary directory");
         let listener = TcpListener::bind(("127.0.0.1", 0)).expect("a free loopback port");
@@ -43,22 +48,22 @@ impl DynamoDbLocal {
         let (tell, told) = mpsc::channel();
         let place = dir.path().to_owned();
         thread::spawn(move || {
-            // It listens on all interfaces. In a network of its own that is the loopback one; a user that may not make one
-            // lets it listen on this machine's.
+            // DynamoDB Local listens on all interfaces, so run it in a network namespace that has only loopback. If
+            // this user may not create a namespace, it listens on the machine's interfaces.
             let is_alone = network::own_loopback().is_ok();
             let listener = is_alone.then_some(listener);
             let guard = launch(&program, &place, port);
             wait(&place, port);
-            tell.send(guard).expect("the one who started it waits");
+            tell.send(guard).expect("the starting thread waits for the guard");
             if let Some(listener) = listener {
                 carry(&listener, port);
             }
         });
-        let guard = told.recv().expect("DynamoDB Local comes up; why not, is above");
+        let guard = told.recv().expect("DynamoDB Local starts; if not, see the panic above");
         DynamoDbLocal { _dir: dir, port, guard }
     }
 
-    /// Where it answers.
+    /// Returns the server's endpoint URL.
     pub fn url(&self) -> String {
         format!("http://127.0.0.1:{}", self.port)
     }
@@ -66,10 +71,10 @@ impl DynamoDbLocal {
 
 impl Drop for DynamoDbLocal {
     fn drop(&mut self) {
-        // Its guard ends it when nobody speaks to it any more.
+        // Closing the guard script's standard input makes it stop the server.
         drop(self.guard.stdin.take());
         let _ended = self.guard.wait();
-        // Who carries connections to it sees then that it is gone.
+        // Wake the forwarding thread, so that it notices that the server is gone and exits.
         let _refused = TcpStream::connect(("127.0.0.1", self.port));
     }
 }
@@ -79,8 +84,8 @@ fn launch(program: &Path, dir: &Path, port: u16) -> Child {
     let libraries = program.with_file_name("DynamoDBLocal_lib");
     let mut command = Command::new("sh");
     command.env("END_WITH", "KILL").args(["-c", GUARD]).arg(dir);
-    // It stands in for a remote service, and a node waits less than a second for that. So it gets the processor before
-    // other tests where this user may ask for that, and spends little of it on compiling.
+    // This server stands in for a remote service, for which a node waits less than a second. So raise its CPU priority
+    // above other tests, if this user is allowed to, and limit the time that it spends on JIT compilation.
     command.args(["nice", "-n", "-10", "java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]);
     command.arg(format!("-Djava.library.path={}", libraries.display())).arg(format!("-Duser.home={}", dir.display()));
     command.arg("-jar").arg(program).args(["-inMemory", "-sharedDb", "-disableTelemetry", "-port", &port.to_string()]);
@@ -89,7 +94,8 @@ fn launch(program: &Path, dir: &Path, port: u16) -> Child {
     command.spawn().expect("sh runs")
 }
 
-/// Creates, uses and deletes a table. The first requests load the server's classes, which takes longer than a node waits.
+/// Creates, uses and deletes a table. The first requests load the server's Java classes, which takes longer than a
+/// node's request timeout.
 fn warm_up(port: u16) -> io::Result<String> {
     let request = |operation: &str, body: &str| {
         let mut stream = TcpStream::connect(("127.0.0.1", port))?;
@@ -123,23 +129,23 @@ fn wait(dir: &Path, port: u16) {
         let log = || fs::read_to_string(dir.join("log")).unwrap_or_default();
         assert!(
             start.elapsed() < PATIENCE,
-            "DynamoDB Local did not come up; is Java installed (Debian: apt-get install default-jre-headless)? It \
-             said:\n{}",
+            "DynamoDB Local did not start; is Java installed (Debian: apt-get install default-jre-headless)? \
+             Its log:\n{}",
             log()
         );
         thread::sleep(Duration::from_millis(20));
     }
 }
 
-/// A client that connects to the listener, which stays in the network where it was made, speaks to that port of this
-/// thread's network. Ends when nobody listens there.
+/// Forwards connections from `listener`, which stays in the network namespace where it was created, to `port` in this
+/// thread's namespace. Returns once nothing listens on that port.
 fn carry(listener: &TcpListener, port: u16) {
     while let (Ok((outer, _)), Ok(inner)) = (listener.accept(), TcpStream::connect(("127.0.0.1", port))) {
         for (from, to) in [(&outer, &inner), (&inner, &outer)] {
             to.set_nodelay(true).expect("a socket");
             let (mut from, mut to) = (from.try_clone().expect("a socket"), to.try_clone().expect("a socket"));
             thread::spawn(move || {
-                // Whatever ends one way, the other end is told.
+                // However this direction ends, pass the end of stream on to the other side.
                 let _broken = io::copy(&mut from, &mut to);
                 let _gone = to.shutdown(Shutdown::Write);
             });

@@ -1,8 +1,9 @@
-//! What this machine has of PostgreSQL.
+//! Locates the PostgreSQL installation on this machine.
 
 use std::{fs, os::unix::fs::MetadataExt, path::PathBuf, process::Command};
 
-/// Where the programs are: the newest of `/usr/lib/postgresql`, or where `pg_config` says.
+/// Returns the directory of PostgreSQL's programs: the newest version under `/usr/lib/postgresql`, or else the one that
+/// `pg_config` reports.
 pub(crate) fn programs() -> PathBuf {
     let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
     let mut found: Vec<(u32, PathBuf)> = versions
@@ -12,7 +13,7 @@ pub(crate) fn programs() -> PathBuf {
     found.sort();
     let newest = found.pop().map(|(_, bin)| bin);
     newest.or_else(by_pg_config).expect(
-        "PostgreSQL's server programs were not found under /usr/lib/postgresql, nor where pg_config --bindir says; \
+        "cannot find PostgreSQL's server programs under /usr/lib/postgresql or with pg_config --bindir; \
          install them (Debian: apt-get install postgresql)",
     )
 }
@@ -23,7 +24,8 @@ fn by_pg_config() -> Option<PathBuf> {
     bin.join("postgres").exists().then_some(bin)
 }
 
-/// PostgreSQL refuses to run as root; then its own user is taken.
+/// Returns the user and group IDs of `postgres` if this process runs as root, because PostgreSQL refuses to run as
+/// root.
 pub(crate) fn unprivileged() -> Option<(u32, u32)> {
     let root = fs::metadata("/proc/self").is_ok_and(|me| me.uid() == 0);
     root.then(|| {
@@ -32,7 +34,10 @@ pub(crate) fn unprivileged() -> Option<(u32, u32)> {
         let ids: Vec<u32> = line.into_iter().flat_map(|l| l.split(':')).filter_map(|part| part.parse().ok()).collect();
         match ids[..] {
             [uid, gid] => (uid, gid),
-            _ => panic!("there is no user postgres in /etc/passwd, and PostgreSQL does not run as root; install it (Debian: apt-get install postgresql) or run the tests as another user"),
+            _ => panic!(
+                "PostgreSQL cannot run as root, and /etc/passwd has no user postgres; install PostgreSQL \
+                 (Debian: apt-get install postgresql) or run the tests as another user"
+            ),
         }
     })
 }

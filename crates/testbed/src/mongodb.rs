@@ -19,12 +19,12 @@ pub use self::documentdb::DocumentDb;
 use self::wire::{BOOLEAN, STRING};
 use crate::{port::free_port, processes::children, server::GUARD};
 
-/// Names the program.
+/// The environment variable that holds the path of `mongod`.
 const VARIABLE: &str = "TENURE_MONGOD";
-/// How long it may take to come up. Generous: test machines are busy.
+/// Maximum time to wait for the server to start or respond. It is generous because test machines are busy.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A running `mongod` without any data or user. It ends when this is dropped, or the test's process is gone.
+/// A running `mongod` without any data or users. It exits when this value is dropped or the test process dies.
 #[derive(Debug)]
 pub struct MongoDb {
     dir: tempfile::TempDir,
@@ -33,18 +33,20 @@ pub struct MongoDb {
 }
 
 impl MongoDb {
-    /// Starts a replica set of one member, and waits until it takes writes.
+    /// Starts a replica set with one member, and waits until it accepts writes.
     ///
     /// # Panics
-    /// As [`MongoDb::start`].
+    ///
+    /// See [`MongoDb::start`].
     pub fn replica_set() -> MongoDb {
         MongoDb::start(&["--replSet", "rs0"]).initiated()
     }
 
-    /// The same of a server that was started with `--replSet`.
+    /// Initiates the replica set of a server that was started with `--replSet`, and waits until it accepts writes.
     ///
     /// # Panics
-    /// As [`MongoDb::start`].
+    ///
+    /// See [`MongoDb::start`].
     #[must_use]
     pub fn initiated(self) -> MongoDb {
         const IS_PRIMARY: &[u8] = b"isWritablePrimary\0\x01";
@@ -53,14 +55,17 @@ impl MongoDb {
         self
     }
 
-    /// Starts one with these further arguments; without any it is a standalone server. Its fail points can be set.
+    /// Starts a server with additional arguments; without any, it is a standalone server. Test commands are enabled, so
+    /// fail points can be set.
     ///
     /// # Panics
-    /// If it is not installed, or does not come up; the message says what to do.
+    ///
+    /// If `mongod` is not installed or fails to start. The message explains what to do.
     pub fn start(arguments: &[&str]) -> MongoDb {
         let program = std::env::var_os(VARIABLE);
-        let program = program
-            .unwrap_or_else(|| panic!("{VARIABLE} names mongod; `cargo xtask mongodb` installs it and says where"));
+        let program = program.unwrap_or_else(|| {
+            panic!("set {VARIABLE} to the path of mongod; `cargo xtask mongodb` installs it and prints the path")
+        });
         let dir = tempfile::Builder::new().prefix("tenure-mongodb-").tempdir().expect("a temporary directory");
         let (port, mut command) = (free_port(), Command::new("sh"));
         command.env("END_WITH", "KILL").args(["-c", GUARD]).arg(dir.path()).arg(program);
@@ -78,12 +83,12 @@ impl MongoDb {
         let start = Instant::now();
         while !is_up() {
             let log = || fs::read_to_string(self.dir.path().join("log")).unwrap_or_default();
-            assert!(start.elapsed() < PATIENCE, "mongod did not come up. It said:\n{}", log());
+            assert!(start.elapsed() < PATIENCE, "mongod did not start; its log:\n{}", log());
             thread::sleep(Duration::from_millis(20));
         }
     }
 
-    /// Sends `{ NAME: true, $db: "admin" }`.
+    /// Sends the command `{ NAME: true, $db: "admin" }` and returns the raw response.
     fn command(&self, name: &str) -> io::Result<Vec<u8>> {
         exchange(self.port, &wire::document(&[(BOOLEAN, name, &[1]), (STRING, "$db", &wire::string("admin"))]))
     }
@@ -91,17 +96,18 @@ impl MongoDb {
     /// Sends the server a signal.
     ///
     /// # Panics
-    /// If it is gone.
+    ///
+    /// If the server is not running.
     pub fn signal(&self, signal: Signal) {
         kill_process(children(Pid::from_child(&self.guard))[0], signal).expect("mongod is there");
     }
 
-    /// Its port on loopback.
+    /// Returns the loopback port that the server listens on.
     pub fn port(&self) -> u16 {
         self.port
     }
 
-    /// Where it answers.
+    /// Returns the server's connection string.
     pub fn url(&self) -> String {
         format!("mongodb://127.0.0.1:{}", self.port)
     }
@@ -109,12 +115,12 @@ impl MongoDb {
 
 impl Drop for MongoDb {
     fn drop(&mut self) {
-        // Waiting closes the guard's input, at which it ends the server.
+        // `wait` closes the guard script's standard input, which makes it stop the server.
         let _ended = self.guard.wait();
     }
 }
 
-/// Sends a command on a connection of its own, and returns the response message.
+/// Sends a command on a new connection, and returns the response message.
 fn exchange(port: u16, command: &[u8]) -> io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
     stream.set_read_timeout(Some(PATIENCE))?;

@@ -1,4 +1,4 @@
-//! A network that nobody else is in.
+//! Isolated network namespaces for tests.
 
 #![allow(unsafe_code)]
 
@@ -6,17 +6,18 @@ use std::{io, process::Command};
 
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 
-/// From now on this thread, and what it starts, has a network of its own, in which nothing is up. It goes with its last
-/// process.
+/// Moves this thread, and everything that it starts later, into a new network namespace in which no interface is up.
+/// The namespace is removed when its last process exits.
 ///
 /// # Errors
-/// It is not permitted here: only root may, and not in every container.
+///
+/// If creating a namespace is not permitted. It requires root, and some containers forbid it.
 pub fn own() -> io::Result<()> {
-    // SAFETY: file descriptors stay shared; only FILES could part them.
+    // SAFETY: file descriptors stay shared between threads, because only the `FILES` flag would unshare them.
     Ok(unsafe { unshare_unsafe(UnshareFlags::NEWNET) }?)
 }
 
-/// The same with a loopback interface.
+/// Like [`own`], but also brings up the loopback interface.
 pub(crate) fn own_loopback() -> io::Result<()> {
     own()?;
     let is_up = Command::new("ip").args(["link", "set", "lo", "up"]).status();

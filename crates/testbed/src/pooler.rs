@@ -1,4 +1,4 @@
-//! PgBouncer, as it stands before hosted databases: each transaction goes to another of the server's processes.
+//! Runs PgBouncer as hosted databases use it: each transaction may go to a different server process.
 
 use std::{
     fs,
@@ -15,10 +15,10 @@ use crate::{
     server::{GUARD, Postgres},
 };
 
-/// How long it may take to come up.
+/// Maximum time to wait for PgBouncer to start.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// A running PgBouncer in transaction mode. It ends when this is dropped, or the test's process is gone.
+/// A running PgBouncer in transaction mode. It exits when this value is dropped or the test process dies.
 #[derive(Debug)]
 pub struct PgBouncer {
     _dir: tempfile::TempDir,
@@ -27,10 +27,11 @@ pub struct PgBouncer {
 }
 
 impl PgBouncer {
-    /// Before that server, with so many connections to each of its databases.
+    /// Starts a pooler in front of `server`, with a pool of `connections` connections per database.
     ///
     /// # Panics
-    /// If PgBouncer is not installed, or does not come up; the message says what to do.
+    ///
+    /// If PgBouncer is not installed or fails to start. The message explains what to do.
     pub fn start(server: &Postgres, connections: usize) -> PgBouncer {
         let dir = tempfile::Builder::new().prefix("tenure-pgbouncer-").tempdir().expect("a temporary directory");
         let (port, file) = (free_port(), dir.path().join("pgbouncer.ini"));
@@ -43,11 +44,11 @@ impl PgBouncer {
         fs::write(&file, settings).expect("writing its settings");
         let mut command = Command::new("sh");
         if let Some((uid, gid)) = unprivileged() {
-            std::os::unix::fs::chown(dir.path(), Some(uid), Some(gid)).expect("giving the directory away");
+            std::os::unix::fs::chown(dir.path(), Some(uid), Some(gid)).expect("changing the directory's owner");
             command.gid(gid).uid(uid);
         }
         let log = fs::File::create(dir.path().join("log")).expect("the log");
-        // Debian has it where only administrators look.
+        // Debian installs PgBouncer in `/usr/sbin`, which is not on an ordinary user's `PATH`.
         command.env("PATH", format!("{}:/usr/sbin", std::env::var("PATH").unwrap_or_default()));
         command.env("END_WITH", "TERM");
         command.args(["-c", GUARD]).arg(dir.path()).args(["pgbouncer", "-q"]).arg(&file);
@@ -59,7 +60,7 @@ impl PgBouncer {
             let log = || fs::read_to_string(dir.path().join("log")).unwrap_or_default();
             assert!(
                 start.elapsed() < PATIENCE,
-                "PgBouncer did not come up; is it installed (Debian: apt-get install pgbouncer)? It said:\n{}",
+                "PgBouncer did not start; is it installed (Debian: apt-get install pgbouncer)? Its log:\n{}",
                 log()
             );
             thread::sleep(Duration::from_millis(20));
@@ -67,7 +68,7 @@ impl PgBouncer {
         PgBouncer { _dir: dir, port, guard }
     }
 
-    /// The same database by way of this pooler.
+    /// Converts a direct connection string into one that reaches the same database through this pooler.
     pub fn url(&self, direct: &str) -> String {
         let (_, database) = direct.rsplit_once('/').expect("a connection string with a database");
         format!("postgres://postgres@127.0.0.1:{}/{database}", self.port)
@@ -76,7 +77,7 @@ impl PgBouncer {
 
 impl Drop for PgBouncer {
     fn drop(&mut self) {
-        // Its guard ends it when nobody speaks to it any more.
+        // Closing the guard script's standard input makes it stop PgBouncer.
         drop(self.guard.stdin.take());
         let _ended = self.guard.wait();
     }

@@ -1,4 +1,4 @@
-//! Ports that a server gets back when it starts again.
+//! Allocates ports that will still be free when a server restarts.
 
 use std::{
     fs,
@@ -7,20 +7,21 @@ use std::{
     sync::atomic::{AtomicU32, Ordering},
 };
 
-/// Below these there is no room to speak of.
+/// The lowest port to allocate.
 const FIRST: u16 = 10_000;
-/// Where outgoing connections begin to take their ports on Linux, if nobody has set it.
+/// The default start of Linux's ephemeral port range, which is used for outgoing connections.
 const USUAL: u16 = 32_768;
 
-/// A free loopback port that no outgoing connection ever takes, however long its server is away. Port 0 gives one
-/// of those that they do take.
+/// Returns a free loopback port below the ephemeral range, so that no outgoing connection takes it while its server is
+/// down. Binding port 0 would return an ephemeral port.
 ///
 /// # Panics
-/// If all of them are in use.
+///
+/// If all such ports are in use.
 pub fn free_port() -> u16 {
     static TAKEN: AtomicU32 = AtomicU32::new(0);
     let ports = u32::from(outgoing().saturating_sub(FIRST).max(1));
-    // Test processes at work at the same time begin far from each other.
+    // Derive the first port from the process ID, so that concurrent test processes start far apart.
     let first = process::id() % ports * 61;
     let next = || FIRST + ((first + TAKEN.fetch_add(1, Ordering::Relaxed)) % ports) as u16;
     let is_free = |port: &u16| TcpListener::bind(("127.0.0.1", *port)).is_ok();

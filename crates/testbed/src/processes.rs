@@ -1,10 +1,10 @@
-//! Processes of a server, seen from outside.
+//! Inspects a server's processes through `/proc`.
 
 use std::{fs, path::Path};
 
 use rustix::process::Pid;
 
-/// Its children, as the kernel knows them now.
+/// Returns the current child processes of `parent`.
 pub(crate) fn children(parent: Pid) -> Vec<Pid> {
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
@@ -13,15 +13,15 @@ pub(crate) fn children(parent: Pid) -> Vec<Pid> {
         .collect()
 }
 
-/// A process's state letter and its parent.
+/// Returns a process's state letter and the ID of its parent.
 fn stat(pid: i32) -> Option<(char, i32)> {
     let stat = fs::read_to_string(Path::new("/proc").join(pid.to_string()).join("stat")).ok()?;
-    // The name within parentheses may hold anything; what follows the last one does not.
+    // The process name in parentheses may contain any character, so parse from the last `)`.
     let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
     Some((fields.next()?.chars().next()?, fields.next()?.parse().ok()?))
 }
 
-/// True once it can do nothing any more.
+/// Whether the process has exited. A zombie counts as exited.
 pub(crate) fn is_gone(pid: Pid) -> bool {
     stat(pid.as_raw_nonzero().get()).is_none_or(|(state, _)| state == 'Z')
 }

@@ -23,12 +23,12 @@ use crate::{
     processes::{children, is_gone},
 };
 
-/// How long a server may take to come up or to go down. Generous: test machines are busy.
+/// Maximum time to wait for a server to start or shut down. It is generous because test machines are busy.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Runs its arguments. When standard input closes, the test's process is gone, however it went:
-/// then the server is ended, frozen or not, with the signal `END_WITH`, and its directory removed (unless it was told
-/// to keep it).
+/// A shell script that runs a server and stops it when standard input closes, which happens however the test process
+/// exits. It sends the signal named by `END_WITH`, even to a frozen server, and then removes the server's directory
+/// unless it read the line `keep`.
 pub(crate) const GUARD: &str = r#"exec 3<&0
 "$@" </dev/null &
 server=$!
@@ -38,9 +38,10 @@ kill -CONT $server 2>/dev/null
 wait $server
 [ "$word" = keep ] || rm -rf "$0""#;
 
-/// What a killed process wrote is in the kernel's hands; only a power cut needs the disk.
+/// Fast settings for tests. `fsync` is off because data written by a killed process is safe in the kernel; only a power
+/// cut would lose it.
 const FOR_TESTS: &[&str] = &["shared_buffers=64MB", "fsync=off", "full_page_writes=off"];
-/// As people run it: memory and log for large writes, and otherwise PostgreSQL's own settings.
+/// Production-like settings: more memory and WAL space for large writes, and PostgreSQL's defaults otherwise.
 const DURABLE: &[&str] = &["shared_buffers=1GB", "max_wal_size=4GB"];
 
 /// A running PostgreSQL server with an empty database cluster of its own.
@@ -57,21 +58,23 @@ pub struct Postgres {
 }
 
 impl Postgres {
-    /// Makes a cluster and starts its server.
+    /// Creates a database cluster and starts its server.
     ///
     /// # Panics
-    /// If PostgreSQL's programs are not installed, or do not work; the message says what to do. A
-    /// test that cannot run its server has not passed.
+    ///
+    /// If PostgreSQL's programs are not installed or do not work. The message explains what to do. A test that cannot
+    /// run its server must fail rather than be skipped.
     pub fn start() -> Postgres {
         let server = Postgres::initialised();
         server.start_again();
         server
     }
 
-    /// The same for measurements: what it has committed is on the disk.
+    /// Starts a server for benchmarks, which flushes commits to disk.
     ///
     /// # Panics
-    /// As [`Postgres::start`].
+    ///
+    /// See [`Postgres::start`].
     pub fn start_durable() -> Postgres {
         let mut server = Postgres::initialised();
         server.settings = DURABLE;
@@ -79,25 +82,27 @@ impl Postgres {
         server
     }
 
-    /// The same at another address than the loopback one: of a network that the test made. Whoever is
-    /// in its `/24` may connect.
+    /// Starts a server that listens on `address`, in a network that the test created, instead of on loopback. Any
+    /// client in the same `/24` may connect.
     ///
     /// # Panics
-    /// As [`Postgres::start`].
+    ///
+    /// See [`Postgres::start`].
     pub fn start_at(address: IpAddr) -> Postgres {
         let mut server = Postgres::initialised();
         server.address = address;
         let file = server.data_dir().join("pg_hba.conf");
-        let mut allowed = fs::OpenOptions::new().append(true).open(file).expect("the list of who may connect");
+        let mut allowed = fs::OpenOptions::new().append(true).open(file).expect("opening pg_hba.conf");
         writeln!(allowed, "host all all {address}/24 trust").expect("writing into the cluster");
         server.start_again();
         server
     }
 
-    /// The same, but it takes encrypted connections only, under that certificate and key (PEM).
+    /// Starts a server that accepts only TLS connections, with the given certificate and key in PEM.
     ///
     /// # Panics
-    /// As [`Postgres::start`].
+    ///
+    /// See [`Postgres::start`].
     pub fn start_with_tls(certificate: &str, key: &str) -> Postgres {
         let server = Postgres::initialised();
         server.put("server.crt", certificate);
@@ -108,27 +113,29 @@ impl Postgres {
         server
     }
 
-    /// Writes a file of the cluster, such as `pg_hba.conf` or `server.crt`. A running server goes by it
-    /// after [`Postgres::reload`].
+    /// Writes a file in the data directory, such as `pg_hba.conf` or `server.crt`. A running server uses it after
+    /// [`Postgres::reload`].
     ///
     /// # Panics
-    /// If it cannot be written.
+    ///
+    /// If the file cannot be written.
     pub fn put(&self, name: &str, content: &str) {
         let path = self.data_dir().join(name);
         fs::write(&path, content).expect("writing into the cluster");
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).expect("closing the file to others");
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).expect("restricting the file's permissions");
         if let Some((uid, gid)) = self.user {
-            std::os::unix::fs::chown(&path, Some(uid), Some(gid)).expect("giving the file away");
+            std::os::unix::fs::chown(&path, Some(uid), Some(gid)).expect("changing the file's owner");
         }
     }
 
-    /// Has the running server read its files again: settings, who may connect, certificates. Returns
-    /// when new connections go by them.
+    /// Makes the running server reload its settings, `pg_hba.conf` and certificates. Returns once they apply to new
+    /// connections.
     ///
     /// # Panics
-    /// If the server does not run, or lets nobody in any more.
+    ///
+    /// If the server is not running, or no longer accepts connections.
     pub fn reload(&self) {
-        // The postmaster reads everything before it takes the next connection.
+        // The postmaster finishes reloading before it accepts the next connection.
         let loaded = || self.sql(&self.url(), "SELECT pg_conf_load_time()");
         let before = loaded();
         self.sql(&self.url(), "SELECT pg_reload_conf()");
@@ -141,13 +148,13 @@ impl Postgres {
         server
     }
 
-    /// A place for a cluster, and nothing in it.
+    /// Reserves a directory and a port for a server, without creating a database cluster.
     pub(crate) fn empty() -> Postgres {
         let bin = programs();
         let user = unprivileged();
         let dir = tempfile::Builder::new().prefix("tenure-pg-").tempdir().expect("a temporary directory");
         if let Some((uid, gid)) = user {
-            std::os::unix::fs::chown(dir.path(), Some(uid), Some(gid)).expect("giving the directory away");
+            std::os::unix::fs::chown(dir.path(), Some(uid), Some(gid)).expect("changing the directory's owner");
         }
         Postgres {
             dir,
@@ -161,36 +168,40 @@ impl Postgres {
         }
     }
 
-    /// The connection string of the database `postgres`.
+    /// Returns the connection string of the database `postgres`.
     pub fn url(&self) -> String {
         self.url_of("postgres")
     }
 
-    /// Makes a new empty database and gives its connection string.
+    /// Creates an empty database and returns its connection string.
     ///
     /// # Panics
-    /// If the server does not run.
+    ///
+    /// If the server is not running.
     pub fn database(&self) -> String {
-        // A standby that takes over has those of its former primary.
+        // The name includes the port, because a promoted standby already has its former primary's databases.
         let name = format!("test{}_{}", self.port, self.databases.fetch_add(1, Ordering::Relaxed));
         self.sql(&self.url(), &format!("CREATE DATABASE {name}"));
         self.url_of(&name)
     }
 
-    /// Runs SQL and gives the rows as `psql` prints them: a line each, cells parted by `|`.
+    /// Runs SQL and returns the rows as `psql` prints them: one per line, with columns separated by `|`.
     ///
     /// # Panics
-    /// If the server does not run, or refuses the SQL.
+    ///
+    /// If the server is not running or the SQL fails.
     pub fn sql(&self, url: &str, sql: &str) -> String {
         self.psql(url, sql).unwrap_or_else(|error| panic!("{sql}: {error}"))
     }
 
-    /// The same, and what `psql` complains of if it does.
+    /// Like [`Postgres::sql`], but returns an error instead of panicking.
     ///
     /// # Errors
-    /// The connection string, the server or the SQL is not what it should be.
+    ///
+    /// Returns the error output of `psql` if it cannot connect or the SQL fails.
     ///
     /// # Panics
+    ///
     /// If `psql` cannot be started.
     pub fn psql(&self, url: &str, sql: &str) -> Result<String, String> {
         let mut psql = self.program("psql");
@@ -204,7 +215,7 @@ impl Postgres {
     pub fn kill9(&self) {
         let processes = self.processes();
         for pid in &processes {
-            // It may be gone already.
+            // The process may already have exited.
             let _gone = kill_process(*pid, Signal::KILL);
         }
         self.reap(&processes);
@@ -213,7 +224,8 @@ impl Postgres {
     /// Starts the server again on the same port, with the same data.
     ///
     /// # Panics
-    /// If it does not come up.
+    ///
+    /// If the server fails to start.
     pub fn start_again(&self) {
         let log = fs::OpenOptions::new().create(true).append(true).open(self.log()).expect("the log");
         let mut guarded = self.as_user(Command::new("sh"));
@@ -224,7 +236,8 @@ impl Postgres {
         settings.iter().chain(self.settings).for_each(|setting| {
             guarded.args(["-c", setting]);
         });
-        // Ctrl-C in the terminal is for the test: it ends the server in its own order.
+        // Use a separate process group, so that Ctrl-C in the terminal reaches only the test, which then stops the
+        // server itself.
         guarded.process_group(0);
         guarded.stdin(Stdio::piped()).stdout(log.try_clone().expect("the log")).stderr(log);
         let child = guarded.spawn().expect("sh runs");
@@ -232,17 +245,18 @@ impl Postgres {
         self.wait("the server to come up", || self.ready());
     }
 
-    /// Stops the server as an administrator would (open transactions are rolled back, connections
-    /// closed) and starts it again.
+    /// Stops the server with a fast shutdown, which rolls back open transactions and closes connections, and starts it
+    /// again.
     ///
     /// # Panics
-    /// If it does not come up.
+    ///
+    /// If the server fails to start.
     pub fn restart(&self) {
         self.stop();
         self.start_again();
     }
 
-    /// Stops the server as an administrator would.
+    /// Stops the server with a fast shutdown (SIGINT), as an administrator would.
     pub fn stop(&self) {
         let processes = self.processes();
         if let Some(postmaster) = processes.first() {
@@ -251,12 +265,12 @@ impl Postgres {
         self.reap(&processes);
     }
 
-    /// Where its data is.
+    /// Returns the server's data directory.
     pub fn data_dir(&self) -> PathBuf {
         self.dir.path().join("data")
     }
 
-    /// The port it listens on.
+    /// Returns the port that the server listens on.
     pub fn port(&self) -> u16 {
         self.port
     }
@@ -269,7 +283,8 @@ impl Postgres {
         self.dir.path().join("log")
     }
 
-    /// Copies a cluster that `initdb` makes once per process, because copying is faster than running it again.
+    /// Creates the database cluster by copying a template. `initdb` runs only once per process, because copying is
+    /// faster.
     fn init(&self) {
         static TEMPLATE: OnceLock<Vec<u8>> = OnceLock::new();
         let archive = TEMPLATE.get_or_init(|| {
@@ -301,12 +316,12 @@ impl Postgres {
         if let Some((uid, gid)) = self.user {
             command.gid(gid).uid(uid);
         }
-        // The working directory and the home may be closed to that user.
+        // The `postgres` user may not have access to the current working directory or home directory.
         command.current_dir("/").env("HOME", self.dir.path());
         command
     }
 
-    /// The eighth line of its pid file says `ready` once it takes connections.
+    /// Whether the server accepts connections, which the eighth line of `postmaster.pid` reports as `ready`.
     fn ready(&self) -> bool {
         let file = fs::read_to_string(self.data_dir().join("postmaster.pid")).unwrap_or_default();
         file.lines().nth(7).is_some_and(|line| line.trim() == "ready")
@@ -317,7 +332,7 @@ impl Postgres {
         Pid::from_raw(file.lines().next()?.trim().parse().ok()?)
     }
 
-    /// The postmaster, then its children; nothing if it does not run.
+    /// Returns the postmaster followed by its children, or an empty list if the server is not running.
     pub(crate) fn processes(&self) -> Vec<Pid> {
         let running = self.guard.lock().unwrap_or_else(PoisonError::into_inner).is_some();
         let postmaster = self.postmaster().filter(|_| running);
@@ -328,11 +343,11 @@ impl Postgres {
         self.wait("the server to go down", || processes.iter().all(|pid| is_gone(*pid)));
         let Some(mut guard) = self.guard.lock().unwrap_or_else(PoisonError::into_inner).take() else { return };
         if let Some(mut input) = guard.stdin.take() {
-            // A guard that is gone keeps everything, too.
+            // The write fails if the guard script has already exited, but then it does not remove the directory either.
             let _gone = input.write_all(b"keep\n");
         }
         let _status = guard.wait();
-        // After a SIGKILL the pid file stays behind and would be read as the next server's.
+        // After a SIGKILL the PID file stays behind, and would be mistaken for that of the next server.
         let _absent = fs::remove_file(self.data_dir().join("postmaster.pid"));
     }
 
@@ -340,7 +355,11 @@ impl Postgres {
         let start = Instant::now();
         while !done() {
             let log = || fs::read_to_string(self.log()).unwrap_or_default();
-            assert!(start.elapsed() < PATIENCE, "waited {PATIENCE:?} for {what}; its log:\n{}", log());
+            assert!(
+                start.elapsed() < PATIENCE,
+                "timed out after {PATIENCE:?} waiting for {what}; the server's log:\n{}",
+                log()
+            );
             thread::sleep(Duration::from_millis(10));
         }
     }

@@ -1,16 +1,16 @@
-//! A server that follows another one, and what happens to the two: a failover, and a server that is there
-//! and does not answer.
+//! PostgreSQL standbys and faults: replicating a server, failing over to the standby, and freezing a server.
 
 use rustix::process::{Signal, kill_process};
 
 use crate::server::Postgres;
 
 impl Postgres {
-    /// Makes a hot standby of this server: a server of its own that follows it and answers questions.
-    /// Returns when it streams. Takes about two seconds.
+    /// Creates a hot standby: a separate server that replicates this one and serves read queries. Returns once it is
+    /// streaming, which takes about two seconds.
     ///
     /// # Panics
-    /// If this server does not run, or the copy does not come up.
+    ///
+    /// If this server is not running, or the standby fails to start.
     pub fn standby(&self) -> Postgres {
         let standby = Postgres::empty();
         let mut copy = standby.program("pg_basebackup");
@@ -26,30 +26,32 @@ impl Postgres {
     /// Sets `synchronous_standby_names`, and returns once commits wait for those standbys.
     ///
     /// # Panics
-    /// If the server does not run.
+    ///
+    /// If the server is not running.
     pub fn require_standbys(&self, names: &str) {
         self.sql(&self.url(), &format!("ALTER SYSTEM SET synchronous_standby_names = '{names}'"));
         self.sql(&self.url(), "SELECT pg_reload_conf()");
         self.wait("the setting to be read", || self.sql(&self.url(), "SHOW synchronous_standby_names") == names);
-        // Commits heed the setting only after the checkpointer has read it, which it does before a new checkpoint.
+        // The setting only affects commits once the checkpointer has read it, which it does before a new checkpoint.
         self.sql(&self.url(), "CHECKPOINT");
     }
 
-    /// On a standby: waits until it has everything that the other server has committed by now.
+    /// Waits until this standby has replayed everything that `primary` has committed so far.
     ///
     /// # Panics
-    /// If one of them does not run, or it does not get there.
+    ///
+    /// If either server is not running, or the standby does not catch up in time.
     pub fn catch_up_with(&self, primary: &Postgres) {
         let end = primary.sql(&primary.url(), "SELECT pg_current_wal_flush_lsn()");
         let has_it = format!("SELECT pg_last_wal_replay_lsn() >= '{end}'");
         self.wait("the standby to catch up", || self.sql(&self.url(), &has_it) == "t");
     }
 
-    /// On a standby: hears nothing more of its primary. What is committed there from now on is lost in a
-    /// failover.
+    /// Disconnects this standby from its primary. Anything committed on the primary from now on is lost in a failover.
     ///
     /// # Panics
-    /// If it does not run.
+    ///
+    /// If the standby is not running.
     pub fn stop_following(&self) {
         self.sql(&self.url(), "ALTER SYSTEM SET primary_conninfo = ''");
         self.sql(&self.url(), "SELECT pg_reload_conf()");
@@ -57,32 +59,32 @@ impl Postgres {
         self.wait("the standby to stop following", || self.sql(&self.url(), follows) == "0");
     }
 
-    /// Makes a standby a server that takes writes. What becomes of its former primary is the caller's
-    /// business: stop it, freeze it, or have two.
+    /// Promotes this standby so that it accepts writes. The former primary is left alone: the caller can stop it,
+    /// freeze it, or keep two primaries.
     ///
     /// # Panics
-    /// If it is no running standby.
+    ///
+    /// If this server is not a running standby.
     pub fn promote(&self) {
         assert_eq!(self.sql(&self.url(), "SELECT pg_promote()"), "t", "the standby was not promoted");
     }
 
-    /// Stops all processes where they are, like a machine that hangs: the kernel goes on accepting
-    /// connections and acknowledging data, and nobody answers. [`Postgres::thaw`] ends it;
-    /// [`Postgres::kill9`] works, too.
+    /// Freezes all the server's processes to simulate a hang. The kernel still accepts connections and acknowledges
+    /// data, but nothing responds. End the freeze with [`Postgres::thaw`] or [`Postgres::kill9`].
     pub fn freeze(&self) {
         self.tell_all(Signal::STOP);
-        // Whom the postmaster started just before it stood still.
+        // Signal again, to catch processes that the postmaster forked just before it was stopped.
         self.tell_all(Signal::STOP);
     }
 
-    /// Lets a frozen server go on as if nothing had been.
+    /// Resumes a frozen server.
     pub fn thaw(&self) {
         self.tell_all(Signal::CONT);
     }
 
     fn tell_all(&self, signal: Signal) {
         for pid in self.processes() {
-            // A session may have ended in this moment.
+            // The process may have just exited.
             let _gone = kill_process(pid, signal);
         }
     }
@@ -117,7 +119,7 @@ mod tests {
         let server = Postgres::start();
         server.freeze();
         let mut client = TcpStream::connect(("127.0.0.1", server.port())).unwrap();
-        // "Do you speak TLS?", to which the answer is one letter.
+        // This is an `SSLRequest`, to which the server responds with a single byte.
         client.write_all(&[0, 0, 0, 8, 4, 210, 22, 47]).unwrap();
         client.set_read_timeout(Some(Duration::from_millis(300))).unwrap();
         let silence = client.read(&mut [0]).unwrap_err();

@@ -2,7 +2,7 @@
 
 use std::{env, process::Command, thread};
 
-/// Set in a child process that [`alone`] started.
+/// An environment variable that is set in a child process started by [`alone`].
 const IS_CHILD: &str = "TENURE_TEST_ALONE";
 
 /// A command that runs one test, even an ignored one. Pass the caller's `module_path!()` and the test function's name.

@@ -1,5 +1,5 @@
-//! Where one reader is in its feed. A slow reader costs a number, never a queue: what it has not
-//! taken yet is made again when it can take more.
+//! Tracks one reader's position in its feed. Nothing is queued for a slow reader: the records that it has not received
+//! yet are generated again when its socket accepts more data.
 
 use std::sync::Arc;
 
@@ -10,10 +10,10 @@ use super::{
     websocket,
 };
 
-/// How many bytes are made at once for one reader.
+/// Approximate number of bytes generated at a time for one reader.
 const CHUNK: usize = 64 * 1024;
 
-/// How records are told apart on the wire.
+/// The way that records are delimited on the wire.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Framing {
     /// One line per record.
@@ -23,7 +23,7 @@ pub(super) enum Framing {
 }
 
 impl Framing {
-    /// Appends one record.
+    /// Appends one record to `out`, with this framing.
     pub(super) fn wrap(self, out: &mut Vec<u8>, record: impl FnOnce(&mut Vec<u8>)) {
         match self {
             Framing::Messages => websocket::text_frame(out, record),
@@ -35,55 +35,55 @@ impl Framing {
     }
 }
 
-/// The content of one feed, as a cursor sees it.
+/// The parameters that a cursor needs to generate a feed's records.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Content<'a> {
     /// The feed's name.
     pub(super) name: &'a str,
-    /// Its time table.
+    /// The times at which the feed's records are produced.
     pub(super) schedule: Schedule,
-    /// Unix milliseconds of the server's start.
+    /// The server's start time, in Unix milliseconds.
     pub(super) wall: u64,
 }
 
-/// A place in the stream of bytes that one reader gets.
+/// A position in the byte stream that is sent to one reader.
 #[derive(Clone, Debug)]
 pub(super) struct Cursor {
     framing: Framing,
-    /// The number of the record under way.
+    /// The sequence number of the record that is being sent.
     next: u64,
-    /// How many bytes of what is under way have been taken: of `aside`, else of record `next`.
+    /// Number of bytes already sent of `extra` if that is set, or else of record `next`.
     taken: usize,
-    /// Bytes that are no record and go out before the next one.
+    /// Bytes that are not a record, such as a pong, to send before the next record.
     aside: Option<Arc<[u8]>>,
 }
 
-/// Bytes to offer to a socket, kept between calls to save the allocation.
+/// A buffer for the bytes to write to a socket, reused between calls to avoid allocating.
 #[derive(Debug, Default)]
 pub(super) struct Scratch {
     bytes: Vec<u8>,
-    /// Where each record of `bytes` ends.
+    /// The end offset of each record in `bytes`.
     ends: Vec<usize>,
 }
 
 impl Cursor {
-    /// A reader that has everything up to and including record `after`.
+    /// Creates a cursor for a reader that already has all records up to and including `after`.
     pub(super) fn new(framing: Framing, after: u64, aside: Option<Arc<[u8]>>) -> Cursor {
         Cursor { framing, next: after.saturating_add(1), taken: 0, aside }
     }
 
-    /// The next record that it needs.
+    /// Returns the sequence number of the next record that the reader needs.
     pub(super) fn next(&self) -> u64 {
         self.next
     }
 
-    /// True if bytes other than records are waiting, so that there is something to send whatever
-    /// the schedule says.
+    /// Whether non-record bytes are waiting, in which case there is something to send regardless of the schedule.
     pub(super) fn has_aside(&self) -> bool {
         self.aside.is_some()
     }
 
-    /// Puts other bytes before the next record. Refused (false) while anything is half sent.
+    /// Queues non-record bytes before the next record. Returns `false` and does nothing if a record is partly sent or
+    /// other such bytes are waiting.
     pub(super) fn put_aside(&mut self, bytes: Vec<u8>) -> bool {
         let free = self.aside.is_none() && self.taken == 0;
         if free {
@@ -92,7 +92,8 @@ impl Cursor {
         free
     }
 
-    /// Up to about 64 KiB to offer next, with records up to number `upto`; empty if it has all.
+    /// Returns the next bytes to send: about 64 KiB at most, ending no later than record `upto`. The result is empty if
+    /// the reader is up to date.
     pub(super) fn offer<'s>(&'s self, content: Content<'_>, upto: u64, scratch: &'s mut Scratch) -> &'s [u8] {
         if let Some(aside) = &self.aside {
             let rest = &aside[self.taken..];
@@ -108,11 +109,12 @@ impl Cursor {
                 break;
             }
         }
-        // Production never goes back, so a record that was half taken is still there.
+        // Records never disappear once produced, so a partly sent record is always generated again here.
         &scratch.bytes[self.taken.min(scratch.bytes.len())..]
     }
 
-    /// The reader took that many bytes of what [`Cursor::offer`] gave with this scratch.
+    /// Advances the cursor after the socket accepted `bytes` bytes of the data that [`Cursor::offer`] returned for the
+    /// same `scratch`.
     pub(super) fn took(&mut self, bytes: usize, scratch: &Scratch) {
         let reached = self.taken + bytes;
         if let Some(aside) = &self.aside {
@@ -129,7 +131,7 @@ impl Cursor {
         self.taken = reached - start;
     }
 
-    /// When there will be something to send, if all up to now was taken.
+    /// Returns the time at which there will be more to send, assuming that the reader is up to date.
     pub(super) fn due(&self, schedule: Schedule) -> Moment {
         if self.has_aside() { Moment(0) } else { schedule.born(self.next) }
     }
@@ -145,7 +147,7 @@ mod tests {
         Content { name: "f001", schedule: Schedule::new(5.0, &mut Dice::from_seed(1)), wall: 0 }
     }
 
-    /// Everything that a reader gets that takes at most `bite` bytes at once.
+    /// Returns all the bytes received by a reader that accepts at most `bite` bytes at a time.
     fn read(cursor: &mut Cursor, upto: u64, bite: usize) -> Vec<u8> {
         let mut scratch = Scratch::default();
         let mut got = Vec::new();
@@ -193,7 +195,7 @@ mod tests {
     #[test]
     fn other_bytes_go_between_records_and_never_into_one() {
         let mut cursor = Cursor::new(Framing::Lines, 0, Some(b"first\n".to_vec().into()));
-        assert!(!cursor.put_aside(b"no".to_vec()), "something waits already");
+        assert!(!cursor.put_aside(b"no".to_vec()), "other bytes are already waiting");
         let mut scratch = Scratch::default();
         assert_eq!(cursor.offer(content(), 3, &mut scratch), b"first\n");
         cursor.took(6, &scratch);

@@ -1,5 +1,5 @@
-//! How a reader introduces itself: `SUBSCRIBE <feed> FROM <position>`, as a line or as the first
-//! WebSocket message.
+//! Parses the hello, a reader's first message: `SUBSCRIBE <feed> FROM <position>`, sent as a line or as a WebSocket
+//! message.
 
 use std::io;
 
@@ -13,24 +13,25 @@ use super::{
     websocket::{self, Frames, Said},
 };
 
-/// The longest introduction, HTTP headers included.
+/// Maximum size of a hello in bytes, including any HTTP headers.
 const HELLO_MAX: usize = 16 * 1024;
 
-/// Who wants what.
+/// A reader's subscription request.
 #[derive(Debug)]
 pub(super) struct Hello {
     /// The name of the feed.
     pub(super) feed: String,
-    /// The last record that the reader has; 0 for none. None: it wants only what comes from now on.
+    /// The last record that the reader already has, or 0 if it has no records. `None` requests only records produced
+    /// from now on.
     pub(super) after: Option<u64>,
-    /// How it wants its records.
+    /// The framing in which the reader expects its records.
     pub(super) framing: Framing,
-    /// Continues the reader's side of a WebSocket.
+    /// The parser state for further WebSocket frames from the reader.
     pub(super) frames: Frames,
 }
 
-/// Reads the introduction, answering a WebSocket handshake if there is one. An error is a reader
-/// that went, or that does not speak the protocol.
+/// Reads the hello, completing the WebSocket handshake first if the reader starts one. Fails if the reader disconnects
+/// or violates the protocol.
 pub(super) async fn receive(read: &OwnedReadHalf, write: &mut OwnedWriteHalf) -> io::Result<Hello> {
     let mut bytes = Vec::new();
     let line_end = past(read, &mut bytes, b"\n").await?;
@@ -50,7 +51,7 @@ pub(super) async fn receive(read: &OwnedReadHalf, write: &mut OwnedWriteHalf) ->
 async fn first_message(read: &OwnedReadHalf, mut bytes: Vec<u8>) -> io::Result<Hello> {
     let mut frames = Frames::default();
     loop {
-        let said = frames.take(&bytes).map_err(|_| no_hello("a frame that no reader should send"))?;
+        let said = frames.take(&bytes).map_err(|_| no_hello("an invalid or unsupported WebSocket frame"))?;
         match said.into_iter().find(|said| !matches!(said, Said::Ping(_))) {
             Some(Said::Text(text)) => {
                 let text = String::from_utf8_lossy(&text);
@@ -66,7 +67,7 @@ async fn first_message(read: &OwnedReadHalf, mut bytes: Vec<u8>) -> io::Result<H
     }
 }
 
-/// Reads until `mark` has come; gives the place after it.
+/// Reads until `bytes` contains `mark`, and returns the offset just after it.
 async fn past(read: &OwnedReadHalf, bytes: &mut Vec<u8>, mark: &[u8]) -> io::Result<usize> {
     loop {
         if let Some(at) = bytes.windows(mark.len()).position(|some| some == mark) {
@@ -91,7 +92,8 @@ async fn more(read: &OwnedReadHalf, bytes: &mut Vec<u8>) -> io::Result<()> {
     }
 }
 
-/// The feed and the position of a hello; an empty position is the beginning, and `now` is none.
+/// Parses the feed name and position from a hello. An empty position means the beginning, and `now` is returned as
+/// `None`.
 fn parse(line: &str) -> Option<(String, Option<u64>)> {
     let (feed, position) = line.trim().strip_prefix("SUBSCRIBE ")?.split_once(" FROM")?;
     let position = position.trim();

@@ -1,56 +1,56 @@
-//! The feed server's own record of who read which feed, and when nobody did.
+//! The feed server's log of which readers were connected to each feed, and when a feed had no reader.
 
 use std::{net::SocketAddr, time::Duration};
 
 use tenure_core::moment::Moment;
 
-/// One reader of one feed, from the arrival of its hello to the moment the server saw it go.
+/// One connection to one feed, from the arrival of its hello until the server noticed the disconnect.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Visit {
-    /// Which connection; unique within one server.
+    /// The connection's ID, unique within one server.
     pub connection: u64,
-    /// The other end.
+    /// The reader's address.
     pub peer: SocketAddr,
-    /// When its hello arrived.
+    /// The time at which the hello arrived.
     pub from: Moment,
-    /// When the server saw the end of it: end of stream, reset, or a write that failed.
+    /// The time at which the server noticed the disconnect: end of stream, a reset or a failed write.
     pub until: Option<Moment>,
-    /// The position it asked to go on from; 0 is the beginning.
+    /// The position after which the reader asked to resume; 0 means the beginning.
     pub after: u64,
 }
 
-/// A time without an open reader, between two readers or after the last one.
+/// A period in which a feed had no reader, either between two readers or after the last one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Gap {
-    /// The number of the feed.
+    /// The index of the feed.
     pub feed: usize,
-    /// When the last reader had gone.
+    /// The time at which the previous reader disconnected.
     pub from: Moment,
-    /// When the next one came; none if it had not by the end of the account.
+    /// The time at which the next reader connected, or `None` if none had by the end of the reporting period.
     pub until: Option<Moment>,
-    /// How long it was; an open gap counts to the end of the account.
+    /// The length of the gap. A gap that is still open is measured to the end of the reporting period.
     pub length: Duration,
 }
 
-/// A time with two readers at once.
+/// A period in which a feed had two readers at once.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Overlap {
-    /// The number of the feed.
+    /// The index of the feed.
     pub feed: usize,
-    /// When the second reader came.
+    /// The time at which the second reader connected.
     pub from: Moment,
-    /// How long both were there.
+    /// The time for which both readers were connected.
     pub length: Duration,
 }
 
-/// Everything the server saw of its readers, feed by feed.
+/// The history of all reader connections, by feed.
 #[derive(Clone, Debug)]
 pub struct Ledger {
     visits: Vec<Vec<Visit>>,
 }
 
 impl Ledger {
-    /// An empty record for that many feeds.
+    /// Creates an empty ledger for the given number of feeds.
     pub fn new(feeds: usize) -> Ledger {
         Ledger { visits: vec![Vec::new(); feeds] }
     }
@@ -59,7 +59,7 @@ impl Ledger {
         self.visits[feed].push(visit);
     }
 
-    /// Notes the end of a reader; only the first word about a connection counts.
+    /// Records that a reader disconnected. Later calls for the same connection are ignored.
     pub(super) fn closed(&mut self, feed: usize, connection: u64, at: Moment) {
         let visit = self.visits[feed].iter_mut().rev().find(|v| v.connection == connection);
         if let Some(visit @ Visit { until: None, .. }) = visit {
@@ -67,27 +67,27 @@ impl Ledger {
         }
     }
 
-    /// All readers of a feed, in the order of their arrival.
+    /// Returns all readers of a feed, in the order in which they connected.
     pub fn visits(&self, feed: usize) -> &[Visit] {
         &self.visits[feed]
     }
 
-    /// The feeds that have a reader now.
+    /// Returns the feeds that currently have a reader.
     pub fn read_now(&self) -> Vec<usize> {
         self.feeds_where(|visits| visits.iter().any(|v| v.until.is_none()))
     }
 
-    /// The feeds that nobody ever read.
+    /// Returns the feeds that have never had a reader.
     pub fn never_read(&self) -> Vec<usize> {
         self.feeds_where(|visits| visits.is_empty())
     }
 
-    /// The feeds of which a reader went within `from..until`.
+    /// Returns the feeds from which a reader disconnected during `from..until`.
     pub fn left_between(&self, from: Moment, until: Moment) -> Vec<usize> {
         self.feeds_where(|visits| visits.iter().any(|v| v.until.is_some_and(|at| from <= at && at < until)))
     }
 
-    /// The feeds to which a reader came within `from..until`.
+    /// Returns the feeds to which a reader connected during `from..until`.
     pub fn came_between(&self, from: Moment, until: Moment) -> Vec<usize> {
         self.feeds_where(|visits| visits.iter().any(|v| from <= v.from && v.from < until))
     }
@@ -96,13 +96,13 @@ impl Ledger {
         (0..self.visits.len()).filter(|feed| keep(&self.visits[*feed])).collect()
     }
 
-    /// Every time without a reader, from each feed's first reader to `end`. What begins at or
-    /// after `end` is left out, what lasts beyond it is cut there.
+    /// Returns every period without a reader between each feed's first reader and `end`. Gaps that begin at or after
+    /// `end` are omitted, and gaps that last beyond it are truncated.
     pub fn gaps(&self, end: Moment) -> Vec<Gap> {
         (0..self.visits.len()).flat_map(|feed| gaps_of(feed, &self.visits[feed], end)).collect()
     }
 
-    /// Every time with two readers of one feed, up to `end`.
+    /// Returns every period up to `end` in which a feed had two readers.
     pub fn overlaps(&self, end: Moment) -> Vec<Overlap> {
         (0..self.visits.len()).flat_map(|feed| overlaps_of(feed, &self.visits[feed], end)).collect()
     }
@@ -111,7 +111,8 @@ impl Ledger {
 fn gaps_of(feed: usize, visits: &[Visit], end: Moment) -> Vec<Gap> {
     let mut gaps = Vec::new();
     let Some(first) = visits.first() else { return gaps };
-    // Everything up to here has had a reader without a break; a reader still there covers all to come.
+    // The feed had a reader continuously until `covered`. A reader that is still connected covers the rest of the
+    // period.
     let mut covered = first.until.unwrap_or(end);
     for visit in &visits[1..] {
         if visit.from >= end {
@@ -142,21 +143,22 @@ fn overlaps_of(feed: usize, visits: &[Visit], end: Moment) -> Vec<Overlap> {
     overlaps
 }
 
-/// How long gaps were.
+/// Statistics on the lengths of gaps, the periods in which a feed had no reader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Figures {
-    /// How many there were.
+    /// Number of gaps.
     pub count: usize,
-    /// Half of them were at most this long.
+    /// The median gap length.
     pub p50: Duration,
-    /// 99 of 100 were at most this long.
+    /// The 99th percentile of gap lengths.
     pub p99: Duration,
-    /// None was longer.
+    /// The length of the longest gap.
     pub longest: Duration,
 }
 
 impl Figures {
-    /// The figures of some lengths, by nearest rank: a value that really occurred.
+    /// Computes the statistics of `lengths`. Percentiles use the nearest-rank method, so each is a value that actually
+    /// occurred.
     pub fn of(mut lengths: Vec<Duration>) -> Figures {
         lengths.sort_unstable();
         let rank = |percent: usize| {
@@ -186,7 +188,7 @@ mod tests {
 
     const END: Moment = Moment(10_000);
 
-    /// A ledger of one feed from `(from, until)` in milliseconds; 0 is "still open".
+    /// Builds a ledger for one feed from `(from, until)` pairs in milliseconds. An `until` of 0 means still connected.
     fn ledger(visits: &[(u64, u64)]) -> Ledger {
         let mut ledger = Ledger::new(1);
         for (connection, (from, until)) in (1..).zip(visits) {

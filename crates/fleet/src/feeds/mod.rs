@@ -1,17 +1,16 @@
-//! A server of many feeds that keeps its own record of its readers: the upstream of the demo, of the
-//! process tests and of the benchmarks. What Tenure says of itself is checked against this record.
+//! A server of many feeds that logs its readers. It is the upstream in the demo, the process tests and the benchmarks,
+//! which check Tenure's own reports against this log.
 //!
-//! A reader connects by TCP or by WebSocket, to the same port, and says
-//! `SUBSCRIBE <feed> FROM <position>`; it gets every record after that position (or, with `now` for a
-//! position, none of those that exist), one JSON object per line or message, and then each new one as
-//! it comes into being:
+//! A reader connects by TCP or WebSocket, to the same port, and sends `SUBSCRIBE <feed> FROM <position>`. It receives
+//! every record after that position, and then each new record as it is produced. With `now` as the position, it
+//! receives only new records. Each line or message is one JSON object:
 //!
 //! ```json
 //! {"feed":"f001","seq":42,"at":1700000000000,"price":101.25}
 //! ```
 //!
-//! Records come into being by a schedule, whether or not anyone listens: record `seq` of a feed
-//! exists from a known moment on, and can be had again from any position.
+//! Records are produced on a schedule, whether or not a reader is connected. Record `seq` of a feed exists from a known
+//! time onwards, and a feed can be replayed from any position.
 
 mod cursor;
 mod hello;
@@ -38,33 +37,33 @@ pub use ledger::{Figures, Gap, Ledger, Overlap, Visit};
 pub use manner::Manner;
 use server::{Shared, lock};
 
-/// How many readers may wait to be accepted; a whole cluster connects at once.
+/// Length of the listen queue. It is large because all the flows of a cluster connect at once.
 const BACKLOG: u32 = 4096;
 
-/// What a feed server is to serve.
+/// The configuration of a feed server.
 #[derive(Clone, Debug)]
 pub struct FeedPlan {
-    /// How many feeds; they are named `f000`, `f001` and so on.
+    /// Number of feeds. They are named `f000`, `f001` and so on.
     pub feeds: usize,
     /// Records per second of each feed.
     pub rate: f64,
-    /// The same seed gives the same schedule.
+    /// The seed for the feeds' schedules. The same seed produces the same schedules.
     pub seed: u64,
-    /// How often readers are served; the longest that a record waits in the server.
+    /// The interval at which records are sent to readers, and so the longest that a record waits in the server.
     pub tick: Duration,
-    /// Where it listens, on a port of the system's choice.
+    /// The address to listen on. The operating system chooses the port.
     pub address: IpAddr,
 }
 
 impl FeedPlan {
-    /// That many feeds of 5 records per second each, served every 50 ms, on the loopback address.
+    /// Configures `feeds` feeds of 5 records per second each, served every 50 ms on the loopback address.
     pub fn new(feeds: usize) -> FeedPlan {
         let address = Ipv4Addr::LOCALHOST.into();
         FeedPlan { feeds, rate: 5.0, seed: 1, tick: Duration::from_millis(50), address }
     }
 }
 
-/// A running feed server, on a port and a thread of its own. Ends when dropped.
+/// A running feed server with its own port and thread. It shuts down when dropped.
 #[derive(Debug)]
 pub struct FeedServer {
     shared: Arc<Shared>,
@@ -73,7 +72,7 @@ pub struct FeedServer {
 }
 
 impl FeedServer {
-    /// Starts serving, and producing. Errors if no port or thread is to be had.
+    /// Starts producing and serving records. Fails if the server cannot bind a port or spawn its thread.
     pub fn start(plan: &FeedPlan) -> io::Result<FeedServer> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let listener = {
@@ -91,69 +90,68 @@ impl FeedServer {
         Ok(FeedServer { shared, address, thread: Some(thread) })
     }
 
-    /// Where it listens, for TCP and WebSocket alike.
+    /// Returns the address that the server listens on for both TCP and WebSocket readers.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// The names of the feeds; a feed's number is its place here.
+    /// Returns the names of the feeds, in the order of their indexes.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.shared.feeds.iter().map(|feed| &*feed.name)
     }
 
-    /// The name of a feed by its number. Panics if there is no such feed.
+    /// Returns the name of the feed with the given index. Panics if there is no such feed.
     pub fn name(&self, feed: usize) -> &str {
         &self.shared.feeds[feed].name
     }
 
-    /// The number of a feed by its name.
+    /// Returns the index of the feed with the given name.
     pub fn number(&self, name: &str) -> Option<usize> {
         self.shared.index.get(name).copied()
     }
 
-    /// The time by which everything here is recorded: milliseconds since the start.
+    /// Returns the current time in milliseconds since the server started. All the server's timestamps use this clock.
     pub fn now(&self) -> Moment {
         self.shared.now()
     }
 
-    /// Makes a feed behave in some manner from now on; its present reader is disconnected.
-    /// Panics if there is no such feed.
+    /// Changes a feed's behaviour and disconnects its current reader. Panics if there is no such feed.
     pub fn misbehave(&self, feed: usize, manner: Manner) {
         self.shared.set_manner(feed, manner);
     }
 
-    /// Disconnects every reader at once, as an upstream that restarts does.
+    /// Disconnects every reader at once, to simulate a restart of the upstream.
     pub fn hang_up_all(&self) {
         self.shared.hang_up(|_| true);
     }
 
-    /// Ends production and gives the moment; what was sent is fixed from then on. Readers may still
-    /// fetch what they have not got. Calling it again changes nothing.
+    /// Stops producing records and returns the time at which production stopped. Readers can still fetch existing
+    /// records. Calling this again has no effect.
     pub fn stop_production(&self) -> Moment {
         self.shared.stop_production()
     }
 
-    /// How many records of each feed exist; their numbers begin at 1.
+    /// Returns the number of records that each feed has produced. Sequence numbers start at 1.
     pub fn produced(&self) -> BTreeMap<String, u64> {
         (0..self.shared.feeds.len()).map(|feed| (self.name(feed).to_owned(), self.shared.produced(feed))).collect()
     }
 
-    /// How many distinct (feed, seq) exist.
+    /// Returns the total number of records produced by all feeds.
     pub fn sent(&self) -> u64 {
         (0..self.shared.feeds.len()).map(|feed| self.shared.produced(feed)).sum()
     }
 
-    /// A copy of the record of readers.
+    /// Returns a copy of the log of reader connections.
     pub fn ledger(&self) -> Ledger {
         lock(&self.shared.ledger).clone()
     }
 
-    /// How many feeds have a reader now.
+    /// Returns the number of feeds that currently have a reader.
     pub fn read_now(&self) -> usize {
         lock(&self.shared.ledger).read_now().len()
     }
 
-    /// The account so far, or up to the end of production.
+    /// Returns a summary up to the present or, if production has stopped, up to that time.
     pub fn report(&self) -> FeedReport {
         let stopped = *lock(&self.shared.stopped);
         let ledger = self.ledger();
@@ -169,7 +167,7 @@ impl FeedServer {
         }
     }
 
-    /// Processor time that serving has cost, to the last tick.
+    /// Returns the CPU time that the server has used, as of the last tick.
     pub fn busy(&self) -> Duration {
         Duration::from_micros(self.shared.busy.load(Ordering::Relaxed))
     }
@@ -179,38 +177,38 @@ impl Drop for FeedServer {
     fn drop(&mut self) {
         self.shared.end.notify_one();
         if let Some(thread) = self.thread.take() {
-            // A panic over there was printed over there.
+            // If the thread panicked, it has already printed the panic message.
             let _ended = thread.join();
         }
     }
 }
 
-/// What the feed server saw, up to some moment.
+/// A summary of the feed server's records and readers up to a point in time.
 #[derive(Clone, Debug)]
 pub struct FeedReport {
-    /// The moment: now, or when production stopped.
+    /// The end of the reporting period: the time of the report, or the time at which production stopped.
     pub end: Moment,
-    /// How many feeds there are.
+    /// Number of feeds.
     pub feeds: usize,
-    /// How many distinct (feed, seq) were produced.
+    /// Total number of records produced.
     pub sent: u64,
-    /// How many feeds have a reader now.
+    /// Number of feeds that currently have a reader.
     pub read_now: usize,
-    /// How many feeds never had one.
+    /// Number of feeds that have never had a reader.
     pub never_read: usize,
-    /// Every time without a reader, after the first.
+    /// Every period in which a feed had no reader, after its first reader connected.
     pub gaps: Vec<Gap>,
-    /// Every time with two readers.
+    /// Every period in which a feed had two readers.
     pub overlaps: Vec<Overlap>,
 }
 
 impl FeedReport {
-    /// The longest time that a feed had no reader, after its first.
+    /// Returns the longest time that any feed had no reader, after its first reader connected.
     pub fn longest_gap(&self) -> Duration {
         self.gaps.iter().map(|gap| gap.length).max().unwrap_or_default()
     }
 
-    /// The figures of the gaps that began within `from..until`.
+    /// Returns statistics on the gaps that began during `from..until`.
     pub fn gaps_between(&self, from: Moment, until: Moment) -> Figures {
         let within = self.gaps.iter().filter(|gap| from <= gap.from && gap.from < until);
         Figures::of(within.map(|gap| gap.length).collect())

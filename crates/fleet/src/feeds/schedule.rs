@@ -1,12 +1,12 @@
-//! When the records of a feed come into being, and what is in them: a function of the feed and the
-//! number alone, so that any record can be made again at any time and nothing is ever queued.
+//! Defines when a feed's records are produced and what they contain. Both depend only on the feed and the sequence
+//! number, so any record can be generated again at any time and nothing needs to be queued.
 
 use std::{io::Write, time::Duration};
 
 use tenure_core::moment::{Dice, Moment};
 
-/// The time table of one feed: record `n` (from 1) exists from `first + (n - 1) x period`,
-/// whether or not anyone is connected.
+/// The schedule of one feed. Record `n` (counting from 1) exists from `first + (n - 1) x period` onwards, whether or
+/// not a reader is connected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Schedule {
     first_us: u64,
@@ -14,14 +14,14 @@ pub struct Schedule {
 }
 
 impl Schedule {
-    /// A feed of `rate` records per second that starts at some moment of its first period.
+    /// Creates a schedule of `rate` records per second, with the first record at a random time in the first period.
     pub fn new(rate: f64, dice: &mut Dice) -> Schedule {
         let period = Duration::from_secs_f64(1.0 / rate.clamp(0.000_1, 10_000.0));
         let period_us = period.as_micros() as u64;
         Schedule { first_us: dice.below(period_us), period_us }
     }
 
-    /// How many records exist at that moment; their numbers are `1..=produced`.
+    /// Returns the number of records that exist at time `at`. Their sequence numbers are `1..=produced`.
     pub fn produced(&self, at: Moment) -> u64 {
         match (at.0 * 1000).checked_sub(self.first_us) {
             None => 0,
@@ -29,15 +29,15 @@ impl Schedule {
         }
     }
 
-    /// The first whole millisecond at which record `seq` exists.
+    /// Returns the first whole millisecond at which record `seq` exists.
     pub fn born(&self, seq: u64) -> Moment {
         let us = self.period_us.saturating_mul(seq.saturating_sub(1)).saturating_add(self.first_us);
         Moment(us.div_ceil(1000))
     }
 }
 
-/// Appends record `seq` of a feed as JSON, without a line end. `wall` is the Unix time in
-/// milliseconds of the server's start. The same arguments always give the same bytes.
+/// Appends record `seq` of a feed as JSON, without a newline. `wall` is the server's start time in Unix milliseconds.
+/// The same arguments always produce the same bytes.
 pub(super) fn render(feed: &str, seq: u64, born: Moment, wall: u64, out: &mut Vec<u8>) {
     let cents = 5_000 + Dice::from_seed(seq).fork(feed).below(10_000);
     let at = wall + born.0;

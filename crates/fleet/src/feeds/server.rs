@@ -1,5 +1,5 @@
-//! The feed server's sockets: who comes is given its records from its position on, and is watched
-//! until it goes. Ten thousand readers share one timer and one buffer.
+//! The feed server's socket handling. Each reader is sent the records after its position and is monitored until it
+//! disconnects. All readers, even ten thousand, share one timer and one buffer.
 
 use std::{
     collections::HashMap,
@@ -34,14 +34,14 @@ use super::{
     wheel::Wheel,
 };
 
-/// How long a reader may take to introduce itself.
+/// Maximum time to wait for a new connection's `SUBSCRIBE` message.
 const HELLO_WITHIN: Duration = Duration::from_secs(10);
-/// How many bytes one reader may take in one turn, so that one that catches up does not keep the
-/// others waiting.
+/// Maximum number of bytes sent to one reader in one turn, so that a reader that is catching up does not starve the
+/// others.
 const TURN_MAX: usize = 512 * 1024;
-/// How many records a flooding feed produces at each turn of a reader.
+/// Number of records by which a flooding feed stays ahead of its reader.
 const FLOOD: u64 = 4_000;
-/// Slots of the timer wheel: with the usual tick of 50 ms, a horizon of 25 s.
+/// Number of slots in the timer wheel. With the default tick of 50 ms, the wheel covers 25 s.
 const SLOTS: usize = 512;
 
 /// One feed.
@@ -55,13 +55,13 @@ pub(super) struct Feed {
 #[derive(Clone, Copy, Debug, Default)]
 struct FeedState {
     manner: Manner,
-    /// How many records flooding has produced ahead of the schedule.
+    /// The highest sequence number that flooding has produced, ahead of the schedule.
     flooded: u64,
-    /// Fixed when production stops.
+    /// The last sequence number, set when production stops.
     last: Option<u64>,
 }
 
-/// What the server's thread and its owner share.
+/// State shared between the server's thread and the `FeedServer` handle.
 #[derive(Debug)]
 pub(super) struct Shared {
     start: Instant,
@@ -72,15 +72,15 @@ pub(super) struct Shared {
     pub(super) ledger: Mutex<Ledger>,
     pub(super) stopped: Mutex<Option<Moment>>,
     readers: Mutex<HashMap<u64, Arc<Reader>>>,
-    /// Readers to be put on the wheel.
+    /// New readers that have not been added to the timer wheel yet.
     fresh: Mutex<Vec<Arc<Reader>>>,
     connections: AtomicU64,
-    /// Processor time of the server's thread, in microseconds.
+    /// CPU time used by the server's thread, in microseconds.
     pub(super) busy: AtomicU64,
     pub(super) end: Notify,
 }
 
-/// Poisoning is ignored everywhere here: the data is a record of facts, right up to a panic.
+/// Locks a mutex and ignores poisoning. The data only records past events, so it is still valid after a panic.
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }
@@ -117,7 +117,7 @@ impl Shared {
         Moment(self.start.elapsed().as_millis() as u64)
     }
 
-    /// Fixes how much every feed has produced.
+    /// Stops production by fixing the last sequence number of every feed.
     pub(super) fn stop_production(&self) -> Moment {
         let mut stopped = lock(&self.stopped);
         *stopped.get_or_insert_with(|| {
@@ -130,14 +130,15 @@ impl Shared {
         })
     }
 
-    /// How many records of a feed exist.
+    /// Returns the number of records that a feed has produced.
     pub(super) fn produced(&self, feed: usize) -> u64 {
         let feed = &self.feeds[feed];
         let state = *lock(&feed.state);
         state.last.unwrap_or_else(|| feed.schedule.produced(self.now()).max(state.flooded))
     }
 
-    /// Up to which record a reader that needs `next` is served; flooding produces more on demand.
+    /// Returns the highest sequence number to send to a reader whose next record is `next`. A flooding feed produces
+    /// more records on demand.
     fn served(&self, feed: usize, next: u64) -> u64 {
         let feed = &self.feeds[feed];
         let mut state = lock(&feed.state);
@@ -155,7 +156,7 @@ impl Shared {
         self.hang_up(|reader| reader.feed == feed);
     }
 
-    /// Closes the connections of some readers.
+    /// Closes the connection of every reader for which `which` returns true.
     pub(super) fn hang_up(&self, which: impl Fn(&Reader) -> bool) {
         for reader in lock(&self.readers).values().filter(|reader| which(reader)) {
             reader.gone.notify_one();
@@ -181,13 +182,13 @@ impl Shared {
 pub(super) struct Reader {
     connection: u64,
     feed: usize,
-    /// Its place in the feed and the way there; empty when it has gone.
+    /// The reader's position in the feed and its socket, or `None` once it has disconnected.
     line: Mutex<Option<(Cursor, OwnedWriteHalf)>>,
-    /// Told when the server itself wants to end it.
+    /// Notified when the server wants to close this connection.
     gone: Notify,
 }
 
-/// Accepts readers and serves them until told to end.
+/// Accepts and serves readers until the server is shut down.
 pub(super) async fn serve(shared: Arc<Shared>, listener: TcpListener) {
     tokio::select! {
         () = accept(&shared, listener) => {}
@@ -201,31 +202,35 @@ async fn accept(shared: &Arc<Shared>, listener: TcpListener) {
         match listener.accept().await {
             Ok((stream, peer)) => drop(tokio::spawn(meet(shared.clone(), stream, peer))),
             Err(error) => {
-                tracing::warn!(%error, "the feed server cannot accept readers; is the limit of open files reached?");
+                tracing::warn!(%error, "the feed server cannot accept a connection; check the open file limit; retrying");
                 sleep(Duration::from_millis(50)).await;
             }
         }
     }
 }
 
-/// One connection from its first byte to its last.
+/// Handles one connection until it is closed.
 async fn meet(shared: Arc<Shared>, stream: TcpStream, peer: SocketAddr) {
-    // A feed sends small records as they come into being; waiting for more to fill a packet would
-    // only add to every latency measured against it.
+    // Records are small and are sent as they are produced. Nagle's algorithm would add to every latency that is
+    // measured against this server.
     let _best_effort = stream.set_nodelay(true);
     let (read, mut write) = stream.into_split();
-    // In a box, so that the long part of a connection's life does not pay for its beginning.
+    // The future is boxed so that its state does not take up memory for the rest of the connection's life.
     let hello = match timeout(HELLO_WITHIN, Box::pin(hello::receive(&read, &mut write))).await {
         Ok(Ok(hello)) => hello,
-        Ok(Err(error)) => return tracing::debug!(%peer, %error, "a reader did not introduce itself"),
-        Err(_) => return tracing::debug!(%peer, "a reader said nothing"),
+        Ok(Err(error)) => {
+            return tracing::debug!(%peer, %error, "cannot read a reader's SUBSCRIBE message; closing the connection");
+        }
+        Err(_) => {
+            return tracing::debug!(%peer, "timed out waiting for a reader's SUBSCRIBE message; closing the connection");
+        }
     };
     let Some(feed) = shared.index.get(hello.feed.as_str()).copied() else {
-        return tracing::debug!(%peer, feed = hello.feed, "no such feed");
+        return tracing::debug!(%peer, feed = hello.feed, "a reader subscribed to an unknown feed; closing the connection");
     };
     let manner = shared.manner(feed);
     if manner == Manner::Refuse {
-        // A reset instead of a polite end.
+        // A zero linger time makes the close send a reset instead of a FIN.
         let _best_effort = write.as_ref().set_zero_linger();
         return;
     }
@@ -251,7 +256,7 @@ fn open(
     let reader = Arc::new(reader);
     lock(&shared.ledger).opened(feed, Visit { connection, peer, from: shared.now(), until: None, after });
     lock(&shared.readers).insert(connection, reader.clone());
-    // What is there already goes out at once; the wheel takes over from there.
+    // Send the existing records immediately. The timer wheel schedules the later ones.
     advance(shared, &reader, &mut Scratch::default());
     lock(&shared.fresh).push(reader.clone());
     reader
@@ -263,7 +268,7 @@ fn close(shared: &Shared, reader: &Reader) {
     drop(lock(&reader.line).take());
 }
 
-/// Returns when the reader has gone: its end of stream, a reset, a protocol error, or our own wish.
+/// Returns when the connection is over: on end of stream, a reset or a protocol error, or when the server closes it.
 async fn watch(shared: &Shared, reader: &Reader, read: &OwnedReadHalf, mut frames: Option<Frames>) {
     loop {
         let readable = tokio::select! {
@@ -276,7 +281,8 @@ async fn watch(shared: &Shared, reader: &Reader, read: &OwnedReadHalf, mut frame
     }
 }
 
-/// Takes what the reader says; false if it has gone. The buffer lives only here, not between.
+/// Handles data from the reader, and returns false if it has disconnected. The buffer is on the stack, so idle readers
+/// do not hold one.
 fn listen(shared: &Shared, reader: &Reader, read: &OwnedReadHalf, frames: &mut Option<Frames>) -> bool {
     let mut bytes = [0; 1024];
     match read.try_read(&mut bytes) {
@@ -295,7 +301,7 @@ fn answer(shared: &Shared, reader: &Reader, said: Said) -> bool {
         Said::Text(_) => true,
         Said::Close => false,
         Said::Ping(body) => {
-            // While a record is half sent the answer is left out: the next ping finds a better time.
+            // A pong cannot be sent in the middle of a record, so skip it. The reader will ping again.
             if let Some((cursor, _)) = lock(&reader.line).as_mut()
                 && !cursor.put_aside(websocket::pong(&body))
             {
@@ -307,8 +313,8 @@ fn answer(shared: &Shared, reader: &Reader, said: Said) -> bool {
     }
 }
 
-/// Sends what the reader has not got yet, as far as it takes it now. Gives the moment at which to
-/// come back; none if it has gone.
+/// Sends as many pending records as the reader's socket accepts. Returns the time at which to serve the reader again,
+/// or `None` if it has disconnected.
 fn advance(shared: &Shared, reader: &Reader, scratch: &mut Scratch) -> Option<Moment> {
     let mut line = lock(&reader.line);
     let (cursor, write) = line.as_mut()?;
@@ -328,7 +334,8 @@ fn advance(shared: &Shared, reader: &Reader, scratch: &mut Scratch) -> Option<Mo
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Some(soon),
             Err(_) => {
-                // The reading side sees it too and cleans up; the record wants the first moment.
+                // The reading task also notices the failure and cleans up, but the ledger should have the earliest
+                // time.
                 lock(&shared.ledger).closed(reader.feed, reader.connection, shared.now());
                 *line = None;
                 return None;
@@ -338,7 +345,7 @@ fn advance(shared: &Shared, reader: &Reader, scratch: &mut Scratch) -> Option<Mo
     Some(soon)
 }
 
-/// Turns the wheel for ever: at each tick, every reader that is due gets its records.
+/// Runs the timer wheel forever. On each tick, sends records to every reader that is due.
 async fn turn(shared: &Shared) {
     let mut wheel: Wheel<Arc<Reader>> = Wheel::new(SLOTS);
     let mut ticks = interval(shared.tick);
@@ -353,7 +360,7 @@ async fn turn(shared: &Shared) {
             if let Some(moment) = advance(shared, &reader, &mut scratch) {
                 wheel.put(shared.tick_of(moment), reader);
             }
-            // A big tick must not hide for long that a reader has gone.
+            // Yield regularly, so that a tick with many readers does not delay noticing a disconnect.
             if count % 128 == 127 {
                 tokio::task::yield_now().await;
             }

@@ -1,4 +1,4 @@
-//! The feed server over real sockets.
+//! Tests of the feed server over real sockets.
 
 use std::{
     io::{BufRead, BufReader, Read, Write},
@@ -34,7 +34,7 @@ fn seqs(stream: impl Read, count: usize) -> Vec<u64> {
 fn eventually(what: &str, condition: impl Fn() -> bool) {
     let deadline = Instant::now() + PATIENCE;
     while !condition() {
-        assert!(Instant::now() < deadline, "not within {PATIENCE:?}: {what}");
+        assert!(Instant::now() < deadline, "timed out after {PATIENCE:?} waiting until {what}");
         std::thread::sleep(Duration::from_millis(2));
     }
 }
@@ -53,7 +53,7 @@ fn a_reader_without_a_position_gets_only_what_comes_from_now_on() {
     eventually("some records exist", || server.produced()["f000"] > 20);
     let before = server.produced()["f000"];
     let got = seqs(subscribe(&server, "f000", "now"), 10);
-    assert!(got[0] > before, "{} came before {before} was there", got[0]);
+    assert!(got[0] > before, "received record {}, although {before} records existed before subscribing", got[0]);
     assert_eq!(got, (got[0]..got[0] + 10).collect::<Vec<_>>());
     assert_eq!(server.ledger().visits(0)[0].after + 1, got[0]);
 }
@@ -78,7 +78,7 @@ fn the_record_shows_readers_from_hello_to_close() {
     eventually("the reader is seen", || server.read_now() == 1);
     assert_eq!(server.report().never_read, 1);
     drop(first);
-    eventually("its end is seen", || server.read_now() == 0);
+    eventually("the disconnect is seen", || server.read_now() == 0);
     std::thread::sleep(Duration::from_millis(60));
     let second = subscribe(&server, "f000", "3");
     eventually("the next reader is seen", || server.read_now() == 1);
@@ -99,7 +99,7 @@ fn a_reset_is_seen_without_anything_being_written() {
     let reader = subscribe(&server, "f000", "");
     eventually("the reader is seen", || server.read_now() == 1);
     reader.shutdown(Shutdown::Both).unwrap();
-    eventually("its end is seen", || server.read_now() == 0);
+    eventually("the disconnect is seen", || server.read_now() == 0);
 }
 
 #[test]
@@ -108,7 +108,7 @@ fn a_reader_that_takes_nothing_costs_no_memory_and_gets_all_in_the_end() {
     let mut slow = subscribe(&server, "f000", "");
     eventually("the first reader is seen", || server.read_now() == 1);
     server.misbehave(0, Manner::Proper);
-    eventually("the first reader was sent away", || server.read_now() == 0);
+    eventually("the first reader is disconnected", || server.read_now() == 0);
     let mut rest = Vec::new();
     slow.read_to_end(&mut rest).unwrap();
     let slow = subscribe(&server, "f000", "");
@@ -199,7 +199,7 @@ fn a_silent_feed_has_a_reader_and_sends_nothing() {
     stream.set_read_timeout(Some(Duration::from_millis(50))).unwrap();
     assert!(stream.read(&mut [0; 10]).is_err());
     server.misbehave(0, Manner::Proper);
-    eventually("it is sent away", || server.read_now() == 0);
+    eventually("the reader is disconnected", || server.read_now() == 0);
 }
 
 #[test]
@@ -207,14 +207,14 @@ fn every_reader_can_be_hung_up_on_at_once() {
     let server = server(20, 5.0);
     let names: Vec<String> = server.names().map(str::to_owned).collect();
     let readers: Vec<TcpStream> = names.iter().map(|name| subscribe(&server, name, "")).collect();
-    eventually("all read", || server.read_now() == 20);
+    eventually("every feed has a reader", || server.read_now() == 20);
     server.hang_up_all();
-    eventually("none reads", || server.read_now() == 0);
+    eventually("no feed has a reader", || server.read_now() == 0);
     drop(readers);
 }
 
-/// Not a claim but a measurement, for people: 10,000 readers of 5 records per second on loopback.
-/// Run alone, with `-- --ignored --nocapture`; needs 20,000 open files.
+/// Measures the server's CPU use with about 10,000 readers of 5 records per second on loopback. Run it alone, with `--
+/// --ignored --nocapture`. It needs a limit of 20,000 open files.
 #[test]
 #[ignore = "a measurement of 20 s; needs 20,000 open files"]
 fn ten_thousand_readers_cost_a_fraction_of_one_core() {
@@ -248,7 +248,7 @@ fn ten_thousand_readers_cost_a_fraction_of_one_core() {
         while server.read_now() < READERS {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        println!("all read after {:?}", server.now());
+        println!("all readers connected after {:?}", server.now());
         tokio::time::sleep(Duration::from_secs(5)).await;
         let (busy, at, records) = (server.busy(), Instant::now(), received.load(Ordering::Relaxed));
         tokio::time::sleep(Duration::from_secs(10)).await;

@@ -1,9 +1,9 @@
-//! As much of RFC 6455 as a feed server needs: it answers the handshake, reads short frames, and
-//! writes frames whose bytes it can make again from any position.
+//! The subset of WebSocket (RFC 6455) that the feed server needs: accepting the handshake, reading short frames, and
+//! writing frames whose bytes can be generated again from any position.
 
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 
-/// The longest frame that a reader may send; a hello, a ping and a close are short.
+/// Maximum size in bytes of a frame from a reader. Readers only send hello, ping and close frames, which are short.
 const READER_FRAME_MAX: u64 = 16 * 1024;
 
 const TEXT: u8 = 0x1;
@@ -11,29 +11,29 @@ const CLOSE: u8 = 0x8;
 const PING: u8 = 0x9;
 const PONG: u8 = 0xA;
 
-/// What a reader said.
+/// A WebSocket message from a reader.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Said {
     /// A text message.
     Text(Vec<u8>),
-    /// Wants the same bytes back.
+    /// A ping, with the payload to return in the pong.
     Ping(Vec<u8>),
-    /// Is about to go.
+    /// The reader is closing the connection.
     Close,
 }
 
-/// The reader does not speak the protocol, or more of it than a feed needs.
+/// The reader violated the protocol, or used a feature that this server does not support.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Garbled;
 
-/// Puts frames together from whatever pieces the socket gives. Holds no memory between frames.
+/// Reassembles frames from the bytes read from a socket. Holds no buffer between frames.
 #[derive(Debug, Default)]
 pub(super) struct Frames {
     pending: Vec<u8>,
 }
 
 impl Frames {
-    /// Takes more bytes and gives the frames that are now whole.
+    /// Adds bytes from the socket and returns the messages that are now complete.
     pub(super) fn take(&mut self, bytes: &[u8]) -> Result<Vec<Said>, Garbled> {
         self.pending.extend_from_slice(bytes);
         let mut said = Vec::new();
@@ -50,7 +50,7 @@ impl Frames {
     }
 }
 
-/// The frame at the start of `bytes` and its whole length; none if it is not all there yet.
+/// Parses the frame at the start of `bytes` and returns it with its total length, or `None` if it is incomplete.
 fn parse(bytes: &[u8]) -> Result<Option<(Option<Said>, usize)>, Garbled> {
     let [first, second, rest @ ..] = bytes else { return Ok(None) };
     let (masked, whole) = (second & 0x80 != 0, first & 0x80 != 0);
@@ -82,12 +82,12 @@ fn parse(bytes: &[u8]) -> Result<Option<(Option<Said>, usize)>, Garbled> {
     Ok(Some((said, bytes.len() - rest.len() + 4 + length)))
 }
 
-/// Appends a whole text frame around the bytes that `body` writes.
+/// Appends a complete text frame whose payload is written by `body`.
 pub(super) fn text_frame(out: &mut Vec<u8>, body: impl FnOnce(&mut Vec<u8>)) {
     frame(TEXT, out, body);
 }
 
-/// The answer to a ping.
+/// Builds the pong frame for a ping with the given payload.
 pub(super) fn pong(body: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     frame(PONG, &mut out, |out| out.extend_from_slice(body));
@@ -96,7 +96,7 @@ pub(super) fn pong(body: &[u8]) -> Vec<u8> {
 
 fn frame(opcode: u8, out: &mut Vec<u8>, body: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
-    // Nearly every record fits the two-byte header; a longer one moves its body up afterwards.
+    // Nearly every record fits the two-byte header. For a longer one, the extended length is inserted afterwards.
     out.extend_from_slice(&[0x80 | opcode, 0]);
     body(out);
     let length = out.len() - start - 2;
@@ -113,7 +113,7 @@ fn frame(opcode: u8, out: &mut Vec<u8>, body: impl FnOnce(&mut Vec<u8>)) {
     out.splice(start + 2..start + 2, extended);
 }
 
-/// The answer to an opening handshake; none if it is not one.
+/// Builds the response to an opening handshake, or returns `None` if `request` is not a handshake.
 pub(super) fn accept(request: &str) -> Option<String> {
     let header =
         |line: &str| line.split_once(':').map(|(name, value)| (name.to_ascii_lowercase(), value.trim().to_owned()));

@@ -1,22 +1,22 @@
-//! Who is due next, for ten thousand readers at once: one timer turns the wheel, nobody has a timer
-//! of its own.
+//! A timer wheel, so that ten thousand readers can be scheduled with a single timer.
 
-/// Things wait in the slot of the tick at which they are due. What is due beyond the wheel's
-/// horizon comes out early, and is put back by the caller that finds that it has nothing to do yet.
+/// A timer wheel. Each item waits in the slot for the tick at which it is due. An item that is due beyond the wheel's
+/// range is returned early, and the caller puts it back.
 #[derive(Debug)]
 pub(super) struct Wheel<T> {
     slots: Vec<Vec<T>>,
-    /// Everything up to and including this tick has come out.
+    /// The last tick whose items have been returned.
     turned: u64,
 }
 
 impl<T> Wheel<T> {
-    /// A wheel of that many ticks, at tick 0.
+    /// Creates a wheel with the given number of slots, starting at tick 0.
     pub(super) fn new(slots: usize) -> Wheel<T> {
         Wheel { slots: (0..slots.max(2)).map(|_| Vec::new()).collect(), turned: 0 }
     }
 
-    /// Comes out when the wheel is turned to `tick` or beyond; a tick that is past comes next.
+    /// Schedules an item to be returned once the wheel reaches `tick`. If that tick has passed, the item is returned at
+    /// the next one.
     pub(super) fn put(&mut self, tick: u64, thing: T) {
         let last = self.turned + self.slots.len() as u64 - 1;
         let tick = tick.clamp(self.turned + 1, last);
@@ -24,7 +24,7 @@ impl<T> Wheel<T> {
         self.slots[slot].push(thing);
     }
 
-    /// Turns the wheel to `tick` and appends everything due to `due`.
+    /// Advances the wheel to `tick` and appends all items that are due to `due`.
     pub(super) fn turn(&mut self, tick: u64, due: &mut Vec<T>) {
         let steps = tick.saturating_sub(self.turned).min(self.slots.len() as u64);
         for step in 1..=steps {

@@ -25,15 +25,16 @@ use crate::port::free_port;
 const WIRE_VERSION: u8 = 13;
 const FEATURE_NOT_SUPPORTED: i32 = 303;
 
-// Each list has only a part of what DocumentDB 5.0 supports. Consult the guide before adding to one.
+// Each list below holds only a subset of what DocumentDB 5.0 supports. Consult AWS's developer guide before adding to
+// one.
 const COMMANDS: &str = "abortTransaction aggregate commitTransaction create createIndexes delete endSessions find \
-                        getMore hello insert isMaster killCursors killSessions listCollections listIndexes ping update";
+    getMore hello insert isMaster killCursors killSessions listCollections listIndexes ping update";
 const STAGES: &str = "$addFields $count $group $limit $match $project $skip $sort";
 const OPERATORS: &str = "$and $cond $convert $currentDate $eq $exists $gt $gte $in $lt $lte $max $min $ne $or $set \
-                         $setOnInsert $strLenBytes $subtract $sum $toInt $toLong $toString";
+    $setOnInsert $strLenBytes $subtract $sum $toInt $toLong $toString";
 const VARIABLES: &str = "$$DESCEND $$KEEP $$PRUNE $$ROOT";
 
-/// The proxy. It stops accepting connections when it is dropped.
+/// A proxy that makes `mongod` look like DocumentDB. It stops accepting connections when it is dropped.
 #[derive(Debug)]
 pub struct DocumentDb(Arc<ProxyState>);
 
@@ -57,9 +58,10 @@ impl DocumentDb {
         DocumentDb::with_wire_version(server, WIRE_VERSION)
     }
 
-    /// The same, announcing another wire version. That of DocumentDB 4.0 is 7.
+    /// Starts a proxy that announces the given wire version. DocumentDB 4.0 has wire version 7.
     ///
     /// # Panics
+    ///
     /// If there is no free port.
     pub fn with_wire_version(server: &MongoDb, wire_version: u8) -> DocumentDb {
         let state = ProxyState { port: free_port(), server_port: server.port(), wire_version, ..ProxyState::default() };
@@ -75,21 +77,24 @@ impl DocumentDb {
         proxy
     }
 
-    /// The URL that the DocumentDB console prints, with that database, and without the user and TLS.
+    /// Returns the proxy's URL for `database`, in the form that the DocumentDB console prints, but without a user or
+    /// TLS.
     pub fn url(&self, database: &str) -> String {
         let options = "replicaSet=rs0&readPreference=secondaryPreferred&retryWrites=false";
         format!("mongodb://127.0.0.1:{}/{database}?{options}", self.0.port)
     }
 
-    /// The features that clients have tried to use, in order.
+    /// Returns the unsupported features that clients have tried to use, in order.
     ///
     /// # Panics
+    ///
     /// If a thread of the proxy has panicked.
     pub fn rejected(&self) -> Vec<String> {
         self.0.rejected.lock().expect("no thread has panicked").clone()
     }
 
-    /// While this is on, each `aggregate` waits until a transaction has committed, so that no two see the same data.
+    /// While this is on, each `aggregate` waits until a transaction has committed, so that no two queries see the same
+    /// data.
     pub fn commit_between_queries(&self, is_on: bool) {
         self.0.delays_queries.store(is_on, Ordering::SeqCst);
     }
@@ -134,8 +139,8 @@ impl ProxyState {
         }
     }
 
-    /// Changes the server's description of itself, so that clients keep connecting through the proxy. Both ports have
-    /// five digits, so no length changes.
+    /// Forwards responses, rewriting the server's wire version and port so that clients keep connecting through the
+    /// proxy. Both ports have five digits, so the message length does not change.
     fn forward_responses(&self, mut server: &TcpStream, mut client: &TcpStream) -> io::Result<()> {
         const VERSION: &[u8] = b"\x10maxWireVersion\0";
         let [real, own] = [self.server_port, self.port].map(|port| format!(":{port}\0").into_bytes());
@@ -163,7 +168,7 @@ impl ProxyState {
         }
     }
 
-    /// The first feature in the command that DocumentDB does not have.
+    /// Returns the first feature in the command that DocumentDB does not support.
     fn unsupported(&self, command: Element<'_>) -> Option<String> {
         let members = command.members();
         let (name, collection) = members[0];

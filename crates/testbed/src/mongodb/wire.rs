@@ -11,10 +11,11 @@ pub(super) const BOOLEAN: u8 = 0x08;
 pub(super) const INT32: u8 = 0x10;
 
 const OP_MSG: u32 = 2013;
-/// The length, the request's id, the id that it responds to, the operation, and the flags.
+/// Size of a message header: the length, the request ID, the ID of the request being responded to, the opcode and the
+/// flags.
 const HEADER_BYTES: usize = 20;
 
-/// A value in a document. The default is an absent one.
+/// A value in a BSON document. The default represents a missing value.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Element<'b> {
     pub(super) kind: u8,
@@ -22,7 +23,7 @@ pub(super) struct Element<'b> {
 }
 
 impl<'b> Element<'b> {
-    /// The members of a document or an array; none for other values.
+    /// Returns the members of a document or array, or an empty list for any other value.
     pub(super) fn members(self) -> Vec<(&'b str, Element<'b>)> {
         let mut members = Vec::new();
         let mut rest = if matches!(self.kind, DOCUMENT | ARRAY) { &self.bytes[4..] } else { &[] };
@@ -55,7 +56,7 @@ impl<'b> Element<'b> {
         self.kind != 0
     }
 
-    /// Empty unless it is a string.
+    /// Returns the value if it is a string, and an empty string otherwise.
     pub(super) fn text(self) -> &'b str {
         if self.kind == STRING { str::from_utf8(&self.bytes[4..self.bytes.len() - 1]).expect("a string") } else { "" }
     }
@@ -69,7 +70,7 @@ fn with_length(bytes: &[u8]) -> Vec<u8> {
     [&(bytes.len() as u32 + 4).to_le_bytes()[..], bytes].concat()
 }
 
-/// A document from the type, the name and the encoded value of each member.
+/// Encodes a BSON document from the type, name and encoded value of each member.
 pub(super) fn document(members: &[(u8, &str, &[u8])]) -> Vec<u8> {
     let encoded = members.iter().flat_map(|(kind, name, value)| [&[*kind], name.as_bytes(), &[0], value].concat());
     with_length(&encoded.chain([0]).collect::<Vec<u8>>())
@@ -79,7 +80,7 @@ pub(super) fn string(text: &str) -> Vec<u8> {
     [&(text.len() as u32 + 1).to_le_bytes()[..], text.as_bytes(), &[0]].concat()
 }
 
-/// An `OP_MSG` with that body, in response to a message or as a request.
+/// Encodes an `OP_MSG` with the given body, as the response to `request` or, without one, as a new request.
 pub(super) fn message(request: Option<&[u8]>, body: &[u8]) -> Vec<u8> {
     let responds_to = request.map_or(0, |request| length(&request[4..]) as u32);
     let header = [1, responds_to, OP_MSG, 0].map(u32::to_le_bytes).concat();
@@ -93,7 +94,7 @@ pub(super) fn read_message(stream: &mut impl Read) -> io::Result<Vec<u8>> {
     stream.read_exact(&mut message[4..]).map(|()| message)
 }
 
-/// The command or the response in a message, without its document sequences.
+/// Returns the command or response document of a message, skipping any document sequences.
 pub(super) fn body(message: &[u8]) -> Element<'_> {
     assert_eq!(length(&message[12..]), OP_MSG as usize, "only OP_MSG is supported");
     let mut section = &message[HEADER_BYTES..];

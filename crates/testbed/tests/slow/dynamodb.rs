@@ -1,4 +1,4 @@
-//! DynamoDB Local, as the testbed runs it.
+//! Tests the testbed's DynamoDB Local server.
 
 use std::{
     io::{Read, Write},
@@ -20,6 +20,6 @@ fn it_answers_on_loopback_and_ends_with_its_value() {
     drop(server);
     let start = Instant::now();
     while TcpStream::connect(&address).is_ok() {
-        assert!(start.elapsed() < Duration::from_secs(60), "somebody still listens");
+        assert!(start.elapsed() < Duration::from_secs(60), "the port is still open");
     }
 }

@@ -1,3 +1,3 @@
-//! The servers that the testbed starts. Part of `cargo xtask test`.
+//! Tests of the servers that the testbed starts. Part of `cargo xtask test`.
 
 mod dynamodb;
