@@ -1,5 +1,5 @@
-//! A catalog at size: 100,000 rows are read; 10,000 new ones start, beside the same flows applied in one call; and then
-//! they rest.
+//! Benchmarks large catalogs. Measures reading 100,000 rows, starting 10,000 new flows (compared with applying the same
+//! flows in one request), and the store's commits while nothing changes.
 //!
 //! ```console
 //! $ cargo xtask bench catalog
@@ -24,7 +24,7 @@ const REST: Duration = Duration::from_secs(20);
 
 #[tokio::main(worker_threads = 2)]
 async fn main() {
-    // `cargo test --benches` runs this, too, and wants no measurement.
+    // `cargo test --benches` also runs this binary; skip the measurement in that case.
     if std::env::args().any(|argument| argument == "--test") {
         return;
     }
@@ -41,7 +41,8 @@ async fn main() {
     let took = start.elapsed();
     let (ratio, budget) = (took.div_duration_f64(by_hand), flows as f64 / 1500.0);
     println!(
-        "{flows} new rows have readers after {took:.1?}: {ratio:.2} times one apply; the start budget takes {budget:.1} s"
+        "{flows} new rows have readers after {took:.1?}, {ratio:.2} times as long as one apply; the start \
+         rate limit alone needs {budget:.1} s"
     );
     bed.even().await;
     let before = bed.metric("tenure_store_commits_total").await;
@@ -50,7 +51,7 @@ async fn main() {
     println!("{flows} unchanged rows, read every 2 s for {REST:?}: {commits} commits");
 }
 
-/// Makes the table, and the catalog's file.
+/// Creates the table of feeds and writes the catalog document.
 async fn table(bed: &Bed, rows: usize) {
     let width = bed.server.name(0).len() - 1;
     let table = format!(
@@ -67,7 +68,7 @@ async fn longest_list() {
     table(bed, ROWS_MAX).await;
     let status = format!("/proc/{}/status", bed.fleet.process(0).expect("a process").id());
     for (command, what) in [
-        ("apply --dry-run -f customers.json", "read, filled in and sealed"),
+        ("apply --dry-run -f customers.json", "read, rendered and sealed"),
         ("apply -f customers.json", "stored as flows"),
         ("catalog read customers", "read again and compared"),
     ] {

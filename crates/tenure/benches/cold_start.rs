@@ -1,11 +1,11 @@
-//! Cold start: 10,000 flows applied in one call to three nodes.
+//! Benchmarks a cold start: 10,000 flows applied to three nodes in one request.
 //!
 //! ```console
 //! $ cargo bench -p tenure --bench cold_start
 //! ```
 //!
-//! `TENURE_BENCH_FLOWS` and `TENURE_BENCH_RATE` (records per second of each feed) change the size;
-//! `TENURE_BENCH_SINK=sqlite` needs no PostgreSQL.
+//! `TENURE_BENCH_FLOWS` and `TENURE_BENCH_RATE` (records per second for each feed) change the load. Set
+//! `TENURE_BENCH_SINK=sqlite` to run without PostgreSQL.
 
 use std::{
     error::Error,
@@ -23,11 +23,11 @@ use tenure_testbed::server::Postgres;
 use tokio::time::sleep;
 
 const PATIENCE: Duration = Duration::from_secs(300);
-/// How long the cluster is left alone to see what it does at rest.
+/// Time for which the cluster is left alone to measure its store writes while idle.
 const REST: Duration = Duration::from_secs(20);
 
 fn main() -> Result<(), Box<dyn Error>> {
-    // `cargo test --benches` runs this, too, and wants no measurement.
+    // `cargo test --benches` also runs this binary; skip the measurement in that case.
     if std::env::args().any(|argument| argument == "--test") {
         return Ok(());
     }
@@ -72,19 +72,22 @@ async fn measure() -> Result<(), Box<dyn Error>> {
     let (rested, resting) = (revision(&mut fleet).await, commits_sent(&mut fleet).await);
 
     let per = |bytes: u64| bytes as f64 / 1024.0 / (flows as f64 / 3.0);
-    let build =
-        if cfg!(debug_assertions) { "with debug assertions; for figures to quote use cargo bench" } else { "release" };
+    let build = if cfg!(debug_assertions) {
+        "with debug assertions; use cargo bench for representative figures"
+    } else {
+        "release"
+    };
     println!("build                      {build}");
-    println!("flows                      {flows} over TCP, {rate} records/s each, one call to three nodes");
+    println!("flows                      {flows} over TCP, {rate} records/s each, one request, three nodes");
     println!("sink                       {}", if postgres.is_some() { "PostgreSQL" } else { "SQLite" });
-    println!("pace                       500 starts/s per node, the default; at best {:.1} s", flows as f64 / 1500.0);
+    println!("start rate limit           500 starts/s per node, the default; at best {:.1} s", flows as f64 / 1500.0);
     println!("applied                    {} after {:.2} s", applied.applied, answered.as_secs_f64());
     println!(
         "every feed has a reader    after {:.2} s, {:.0} flows/s",
         read.as_secs_f64(),
         flows as f64 / read.as_secs_f64()
     );
-    println!("every flow says running    after {:.2} s", running.as_secs_f64());
+    println!("every flow is running      after {:.2} s", running.as_secs_f64());
     for node in fleet.all() {
         let (before, after) = (idle[node], full[node]);
         let more = after.saturating_sub(before);
@@ -105,16 +108,16 @@ async fn measure() -> Result<(), Box<dyn Error>> {
         per_flow(commits.0)
     );
     println!(
-        "store writes at rest       {:.2} revisions/s, {:.2} commits sent/s",
+        "store writes when idle     {:.2} revisions/s, {:.2} commits sent/s",
         at_rest(revisions.1),
         at_rest(commits.1)
     );
-    println!("feed server                {:.1} s of processor time", server.busy().as_secs_f64());
+    println!("feed server                {:.1} s of CPU time", server.busy().as_secs_f64());
     fleet.end(Duration::from_secs(20)).await?;
     Ok(())
 }
 
-/// Waits until every feed has a reader; the time since `start`.
+/// Waits until every feed has a reader, and returns the time since `start`.
 async fn all_read(
     fleet: &mut Fleet,
     server: &FeedServer,
@@ -131,7 +134,7 @@ async fn all_read(
     Ok(start.elapsed())
 }
 
-/// Waits until the API says of every flow that it runs; the time since `start`.
+/// Waits until the API reports every flow as running, and returns the time since `start`.
 async fn all_running(fleet: &mut Fleet, flows: usize, start: Instant) -> Result<Duration, Box<dyn Error>> {
     loop {
         let running: u64 = fleet.nodes().await.unwrap_or_default().iter().map(|node| node.running).sum();
@@ -139,7 +142,7 @@ async fn all_running(fleet: &mut Fleet, flows: usize, start: Instant) -> Result<
             return Ok(start.elapsed());
         }
         if start.elapsed() > PATIENCE {
-            return Err(format!("{running} of {flows} flows run after {PATIENCE:?}").into());
+            return Err(format!("{running} of {flows} flows are running after {PATIENCE:?}").into());
         }
         sleep(Duration::from_millis(50)).await;
     }
@@ -149,7 +152,7 @@ async fn revision(fleet: &mut Fleet) -> u64 {
     fleet.cluster().await.map_or(0, |cluster| cluster.revision)
 }
 
-/// How many commits all nodes have sent to the store, answered or not.
+/// Returns the number of commits that all nodes have sent to the store, including those without a response.
 async fn commits_sent(fleet: &mut Fleet) -> f64 {
     let mut sum = 0.0;
     for node in fleet.awake() {
@@ -158,7 +161,7 @@ async fn commits_sent(fleet: &mut Fleet) -> f64 {
     sum
 }
 
-/// The store's revision once it has not changed for three seconds, or after a minute.
+/// Returns the store's revision once it has not changed for three seconds, or after a minute at most.
 async fn settle(fleet: &mut Fleet) -> u64 {
     let mut seen = revision(fleet).await;
     for _ in 0..20 {

@@ -1,4 +1,5 @@
-//! What an open dashboard costs a server at 10,000 running flows: its processor time with the page and without, by turns.
+//! Benchmarks the cost of an open dashboard with 10,000 running flows, by alternately measuring a server's CPU time
+//! with and without the page open.
 //!
 //! ```console
 //! $ cargo xtask bench dashboard
@@ -22,12 +23,12 @@ const WATCHED: Duration = Duration::from_secs(30);
 
 #[tokio::main(worker_threads = 2)]
 async fn main() {
-    // `cargo test --benches` runs this, too, and wants no measurement.
+    // `cargo test --benches` also runs this binary; skip the measurement in that case.
     if std::env::args().any(|argument| argument == "--test") {
         return;
     }
     let flows = setting("TENURE_BENCH_FLOWS", 10_000);
-    // The server runs no flows, whose work would hide that of the page.
+    // The server runs no flows, because their CPU use would hide that of the dashboard.
     let mut bed = Bed::with_roles(&["server", "worker"], &FeedPlan { rate: 0.05, ..FeedPlan::new(flows) }).await;
     bed.run_feeds(0..flows).await;
     let pid = bed.fleet.process(0).expect("a process").id();
@@ -48,7 +49,7 @@ async fn percent_busy(pid: u32) -> f64 {
     100.0 * (busy(pid) - before).div_duration_f64(WATCHED)
 }
 
-/// How long a process has kept the processor busy.
+/// Returns the CPU time that a process has used.
 fn busy(pid: u32) -> Duration {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("the process is there");
     let fields: Vec<&str> = stat.rsplit_once(')').expect("a name").1.split_whitespace().collect();

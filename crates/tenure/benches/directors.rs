@@ -1,4 +1,5 @@
-//! What directors cost, and how soon all know a change: `cargo xtask bench directors`.
+//! Benchmarks the resource use of directors and the time for a change to reach all of them: `cargo xtask bench
+//! directors`.
 
 #[path = "../tests/support/mod.rs"]
 mod support;
@@ -12,7 +13,8 @@ use crate::support::federation::{Federation, ad};
 #[tokio::main]
 async fn main() {
     println!(
-        "| directors | services | requests/s | kB/s | all know a change (median, most) | memory of one | listens again after |"
+        "| directors | services | requests/s | kB/s | change reaches all (median, max) | memory per director \
+         | restart time |"
     );
     for (directors, services) in [(3, 1_000), (3, 10_000), (8, 1_000), (8, 10_000)] {
         let mut all = Federation::planned(directors).started().await;
@@ -26,7 +28,7 @@ async fn main() {
             let path = format!("/new/{change}");
             all.advertise(change % directors, "changing", &ad("changing", &path)).await;
             known.push(all.all_say(&path, "307").await);
-            // Out of step with the questions.
+            // Vary the delay, so that changes are not synchronised with the directors' polling.
             tokio::time::sleep(Duration::from_millis(70 * change as u64)).await;
         }
         known.sort();

@@ -1,4 +1,4 @@
-//! The data plane beside a bare loop of POSTs to the same receiver: `cargo xtask bench dps`.
+//! Compares the data plane with a bare loop of POSTs to the same receiver: `cargo xtask bench dps`.
 
 #[path = "../tests/support/mod.rs"]
 mod support;
@@ -16,7 +16,8 @@ use crate::support::plane;
 const CALLS: usize = 500;
 const ROWS: usize = 5_000_000;
 
-/// Calls a second and their p99 in milliseconds, one after the other as a control plane makes them.
+/// Sends requests one after another, as a control plane does. Returns the requests per second and the p99 latency in
+/// milliseconds.
 async fn timed(call: impl AsyncFn(usize)) -> (f64, f64) {
     let mut took = Vec::new();
     for n in 0..CALLS {
@@ -39,7 +40,7 @@ async fn main() {
     bed.even().await;
     let ends = timed(async |n| drop(plane.tell(n, &ids[n], "terminate").await)).await;
     for (name, (rate, p99)) in [("a bare POST", bare), ("start", starts), ("terminate", ends)] {
-        println!("{name}: {rate:.0} a second, p99 {p99:.1} ms; {:.3} of the bare loop", rate / bare.0);
+        println!("{name}: {rate:.0} per second, p99 {p99:.1} ms; {:.3} times the rate of the bare loop", rate / bare.0);
     }
 
     plane.partner.book().posts.clear();
@@ -56,5 +57,5 @@ async fn main() {
     plane.partner.gets("transfers/rows/dataflow/completed", 1).await;
     let ours = ROWS as f64 / start.elapsed().as_secs_f64();
     assert_eq!(plane.partner.bytes("rows"), plane.partner.bytes("bare"));
-    println!("a command's rows: {ours:.0} a second, the bare loop {bare:.0}; {:.2} of it", ours / bare);
+    println!("rows from a command: {ours:.0} per second, bare loop {bare:.0}; ratio {:.2}", ours / bare);
 }

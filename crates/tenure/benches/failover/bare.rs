@@ -1,5 +1,5 @@
-//! The bare loop: connections that are cut all at once, and made anew at once by somebody who has nothing
-//! else to do. No cluster can be faster on the same machine at the same time.
+//! The baseline for the failover benchmark: all connections are cut at once, and a client with nothing else to do
+//! reconnects immediately. No cluster can be faster on the same machine under the same load.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -17,13 +17,13 @@ use crate::{
     support::cluster::{PATIENCE, until},
 };
 
-/// How soon a refused connection is tried again.
+/// Delay before retrying a refused connection.
 const RETRY: Duration = Duration::from_millis(1);
 
-/// The longest time that one of so many feeds had no reader.
+/// Cuts the given number of connections, one per feed, and returns the longest time that any feed had no reader.
 pub(crate) async fn longest_gap(connections: usize) -> Duration {
     let server = FeedServer::start(&plan(connections)).expect("a feed server");
-    // Ended when dropped, and so before the server.
+    // Declared after the server, so that the readers are dropped, and thereby aborted, first.
     let mut readers = JoinSet::new();
     for name in server.names() {
         readers.spawn(read(server.address(), format!("SUBSCRIBE {name} FROM now\n")));
@@ -35,11 +35,11 @@ pub(crate) async fn longest_gap(connections: usize) -> Duration {
         let gone = server.ledger().left_between(since, Moment(u64::MAX)).len();
         gone == connections && server.read_now() == connections
     };
-    until("every feed has one again", PATIENCE, is_over).await;
+    until("every feed has a reader again", PATIENCE, is_over).await;
     server.report().gaps_between(since, server.now()).longest
 }
 
-/// Reads a feed for ever, over one connection after another.
+/// Reads a feed forever, reconnecting whenever the connection ends.
 async fn read(address: SocketAddr, hello: String) {
     loop {
         let Ok(mut stream) = TcpStream::connect(address).await else {
@@ -47,7 +47,7 @@ async fn read(address: SocketAddr, hello: String) {
             continue;
         };
         if stream.write_all(hello.as_bytes()).await.is_ok() {
-            // However it ended, the next connection is the answer.
+            // Reconnect regardless of how the connection ended.
             let _ended = copy(&mut stream, &mut sink()).await;
         }
     }

@@ -1,4 +1,4 @@
-//! Nobody dies, but it may look like it: no feed is to change its reader for that.
+//! Disturbances that can look like a node failure although no node dies. No feed may change its reader because of them.
 
 use std::{
     fs::File,
@@ -16,22 +16,23 @@ use tokio::{task::JoinSet, time::sleep};
 
 use crate::{VICTIMS, support::cluster::Bed};
 
-/// Busy threads for each processor, so that a node gets a small share of it.
+/// Number of busy threads per CPU core, enough to leave each node only a small share of the CPU.
 const BUSY_PER_CORE: usize = 4;
-/// How much is written between two waits for the disk.
+/// Number of bytes written between two `fsync` calls.
 const BLOCK: usize = 1 << 20;
-/// Shorter than a session (5 s), which such a node therefore keeps.
+/// Time for which a node is frozen. It is shorter than the session TTL (5 s), so the node keeps its session.
 const FREEZE: Duration = Duration::from_secs(3);
-/// Longer than a session: whoever was taken for dead has been replaced by then.
+/// Time to wait after a disturbance. It is longer than the session TTL, so any node wrongly considered dead has been
+/// replaced by then.
 const AFTERMATH: Duration = Duration::from_secs(6);
 
-/// A storm of that length, a frozen node of each kind, and all connections between nodes reset.
+/// Overloads the CPU and disk for `length`, freezes one node of each kind, and resets all connections between nodes.
 pub(crate) async fn disturb(bed: &mut Bed, length: Duration) {
     let since = bed.server.now();
     storm(bed.fleet.dir(), length).await;
-    account(bed, since, &format!("{length:?} of busy processors and disks")).await;
+    account(bed, since, &format!("{length:?} of CPU and disk overload")).await;
     for victim in VICTIMS {
-        // Before the choice, which may freeze a leader itself.
+        // Note the time before choosing the victim, because `find` may itself freeze a leader.
         let since = bed.server.now();
         let node = victim.find(bed).await;
         bed.fleet.freeze(node).expect("the process is stopped");
@@ -44,16 +45,16 @@ pub(crate) async fn disturb(bed: &mut Bed, length: Duration) {
     account(bed, since, &format!("{reset} connections between nodes reset")).await;
 }
 
-/// Prints how many feeds changed their reader since then: none may have.
+/// Prints the number of feeds that changed their reader after `since`, and asserts that it is zero.
 async fn account(bed: &mut Bed, since: Moment, what: &str) {
     sleep(AFTERMATH).await;
     let changed = bed.left_since(since).len();
     println!("{what}: {changed} feeds changed their reader");
-    assert_eq!(changed, 0, "nobody had died");
+    assert_eq!(changed, 0, "feeds changed their reader although no node died");
     bed.even().await;
 }
 
-/// Keeps all processors busy, and the disk of that directory.
+/// Keeps all CPU cores and the disk that holds `dir` busy for `length`.
 async fn storm(dir: &Path, length: Duration) {
     let end = Instant::now() + length;
     let mut work: JoinSet<io::Result<()>> = JoinSet::new();
@@ -68,27 +69,27 @@ async fn storm(dir: &Path, length: Duration) {
         work.spawn_blocking(move || write_and_sync(&path, end));
     }
     while let Some(done) = work.join_next().await {
-        done.expect("it ends by itself").expect("the disk takes what is written");
+        done.expect("the load thread does not panic").expect("the write succeeds");
     }
 }
 
 fn write_and_sync(path: &Path, end: Instant) -> io::Result<()> {
     let (file, block) = (File::create(path)?, vec![7_u8; BLOCK]);
     while Instant::now() < end {
-        // Always to the same place: the disk is to be busy, not full.
+        // Always write at the same offset, to keep the disk busy without filling it.
         file.write_all_at(&block, 0)?;
         file.sync_all()?;
     }
     Ok(())
 }
 
-/// Resets every connection to a node's peer address, and no other. Gives how many there were.
+/// Resets only the connections to the nodes' peer addresses, and returns their number.
 fn reset_connections(fleet: &Fleet) -> usize {
     let peers: Vec<String> = fleet.all().map(|node| format!("dst {}", fleet.plan_of(node).peer)).collect();
     let ss = Command::new("ss").args(["-K", "-t", "-n", "-H", &peers.join(" or ")]).output();
     let ss = ss.expect("ss, which resets connections, can be run");
     let reset = String::from_utf8_lossy(&ss.stdout).lines().count();
     let said = String::from_utf8_lossy(&ss.stderr);
-    assert!(reset > 0, "ss -K reset no connection; it needs root and the kernel's consent: {}", said.trim());
+    assert!(reset > 0, "ss -K reset no connections; it requires root and kernel support: {}", said.trim());
     reset
 }

@@ -1,4 +1,4 @@
-//! Processes die by SIGKILL, one after another, and their feeds want readers.
+//! Kills nodes with SIGKILL, one after another, and measures how long their feeds have no reader.
 
 use std::time::Duration;
 
@@ -10,25 +10,28 @@ use crate::{
     support::cluster::{PATIENCE, Part},
 };
 
-/// Who waited longer was not helped by the news of the death, but by the end of the session (5 s).
+/// A gap longer than this means that failover waited for the session to expire (5 s) instead of being triggered by
+/// failure detection.
 const LEASE: Duration = Duration::from_secs(2);
-/// How many times the bare loop's gap is allowed, for connecting while others do more than that.
+/// The allowed gap as a multiple of the bare loop's gap. The margin is there because a node reconnects while also doing
+/// other work.
 const FACTOR: f64 = 1.3;
-/// What is allowed on top, for noticing the death, deciding, and writing the decision down.
+/// Additional time allowed for detecting the failure, planning, and committing the new assignments.
 const EXTRA: Duration = Duration::from_millis(20);
-/// How long the cluster is left alone before each death.
+/// Time for which the cluster is left idle before each kill.
 const REST: Duration = Duration::from_secs(1);
 
-/// One death and what it cost.
+/// The measurements for one killed node.
 struct Death {
     victim: Victim,
-    /// The longest time without a reader.
+    /// The longest time that a feed had no reader.
     gap: Duration,
-    /// The same of the bare loop, just before.
+    /// The longest gap of the bare reconnect loop, measured just before the kill.
     bare: Duration,
 }
 
-/// Kills so many nodes of each cluster, each kind in its turn, and prints what each death cost, then what all did.
+/// Kills `kills` nodes in each cluster, cycling through the kinds of victim. Prints the result of each kill, and then a
+/// summary.
 pub(crate) async fn kill_by_turns(sides: &mut [Side], kills: usize) {
     let mut deaths: Vec<Vec<Death>> = sides.iter().map(|_| Vec::new()).collect();
     for (number, victim) in (1..=kills).zip(VICTIMS.into_iter().cycle()) {
@@ -49,7 +52,7 @@ async fn kill(side: &mut Side, number: usize, victim: Victim) -> Death {
     let (note, is_embedded) = (side.note(), side.database.is_none());
     let bed = &mut side.bed;
     let node = match victim {
-        // Nobody leads a store in a database.
+        // A store in a database has no Raft leader.
         Victim::Server(Part::Leader) if !is_embedded => Victim::Server(Part::Plain).find(bed).await,
         victim => victim.find(bed).await,
     };
@@ -70,7 +73,7 @@ async fn kill(side: &mut Side, number: usize, victim: Victim) -> Death {
 }
 
 fn sum_up(deaths: &[Death], note: &str) {
-    println!("median and longest; allowed is {FACTOR} x the bare loop + {EXTRA:?}{note}");
+    println!("median and longest gaps; the allowed gap is {FACTOR} x the bare loop + {EXTRA:?}{note}");
     for victim in VICTIMS {
         let of_kind: Vec<&Death> = deaths.iter().filter(|death| death.victim == victim).collect();
         if of_kind.is_empty() {

@@ -1,6 +1,6 @@
-//! Failover: a process dies by SIGKILL; how long until its feeds have readers again, beside a bare loop that
-//! only connects anew, on the same machine at the same time. Then flows are moved, one at a time. Both by turns
-//! with the store in the servers themselves and in a PostgreSQL that writes to the disk.
+//! Benchmarks failover. Kills a node with SIGKILL and measures the time until its feeds have readers again, compared
+//! with a bare reconnect loop on the same machine at the same time. Then moves flows one at a time. Both measurements
+//! alternate between a cluster with the embedded store and a cluster whose store is in a durable PostgreSQL database.
 //!
 //! ```console
 //! $ cargo bench -p tenure --bench failover
@@ -8,9 +8,9 @@
 //!
 //! `TENURE_BENCH_FLOWS`, `TENURE_BENCH_KILLS` and `TENURE_BENCH_MOVES` change the size.
 //!
-//! `TENURE_BENCH_DISTURB=1` kills nobody: it does what may look like a death, for which no feed may change its
-//! reader. `TENURE_BENCH_STORM` is how many seconds of it the machine is overloaded. At its end `ss -K` resets
-//! connections, which needs root.
+//! With `TENURE_BENCH_DISTURB=1`, no node is killed. Instead, the benchmark causes disturbances that can look like a
+//! failure, and checks that no feed changes its reader. `TENURE_BENCH_STORM` sets the number of seconds for which the
+//! machine is overloaded. The last step resets connections with `ss -K`, which requires root.
 
 mod bare;
 #[path = "../../tests/support/mod.rs"]
@@ -27,12 +27,12 @@ use tenure_testbed::size::setting;
 
 use crate::support::cluster::{Bed, Part};
 
-/// Servers vote; the worker is the last.
+/// The roles of the nodes: three voting servers, followed by one worker.
 const ROLES: [&str; 4] = ["all", "all", "all", "worker"];
-/// The budget for starts is not what is measured.
+/// Raises the start rate limit so that it does not affect the measurement.
 const ARGUMENTS: &[&str] = &["--starts-per-second", "5000"];
 
-/// Whom it befalls, by turns.
+/// The kind of node to kill or freeze.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Victim {
     Worker,
@@ -51,10 +51,11 @@ impl Victim {
     }
 }
 
-/// A cluster, and where it keeps its store.
+/// One of the two clusters being compared, with its store database if it has one.
 struct Side {
     bed: Bed,
-    /// Dropped after the nodes that use it; none if they keep the store themselves.
+    /// The store's database, or `None` for the embedded store. Declared last so that it is dropped after the nodes that
+    /// use it.
     database: Option<Postgres>,
 }
 
@@ -72,18 +73,19 @@ impl Side {
         Side { bed, database: Some(database) }
     }
 
-    /// What is said of it behind a figure.
+    /// Returns the suffix that identifies this cluster in printed results.
     fn note(&self) -> &'static str {
         if self.database.is_some() { "; store in PostgreSQL" } else { "" }
     }
 }
 
-/// How many times as long it took with the store in the database.
+/// Prints the ratio of the times with the store in PostgreSQL to the times with the embedded store.
 fn compare(what: &str, embedded: Vec<Duration>, database: Vec<Duration>) {
     let (embedded, database) = (Figures::of(embedded), Figures::of(database));
     let times = |database: Duration, embedded: Duration| database.as_secs_f64() / embedded.as_secs_f64();
     println!(
-        "{what}, store in PostgreSQL beside embedded: median {:?} and {:?}, {:.2} times; longest {:?} and {:?}, {:.2} times",
+        "{what}, store in PostgreSQL vs embedded: median {:?} and {:?}, {:.2} times; longest {:?} and {:?}, \
+         {:.2} times",
         database.p50,
         embedded.p50,
         times(database.p50, embedded.p50),
@@ -94,7 +96,7 @@ fn compare(what: &str, embedded: Vec<Duration>, database: Vec<Duration>) {
 }
 
 fn main() {
-    // `cargo test --benches` runs this, too, and wants no measurement.
+    // `cargo test --benches` also runs this binary; skip the measurement in that case.
     if std::env::args().any(|argument| argument == "--test") {
         return;
     }
@@ -102,7 +104,7 @@ fn main() {
     runtime.expect("threads").block_on(measure());
 }
 
-/// Feeds that say little and are served at once: what is measured is connections, not records.
+/// Configures low-traffic feeds with a short tick, because the benchmark measures connections rather than records.
 fn plan(feeds: usize) -> FeedPlan {
     FeedPlan { rate: 1.0, tick: Duration::from_millis(5), ..FeedPlan::new(feeds) }
 }

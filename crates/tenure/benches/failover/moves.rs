@@ -1,4 +1,4 @@
-//! Flows are moved because somebody says so, one after another.
+//! Moves flows one after another through the API, and measures each move.
 
 use std::time::{Duration, Instant};
 
@@ -12,15 +12,15 @@ use crate::{
     support::cluster::{Bed, PATIENCE},
 };
 
-/// One move and what it cost.
+/// The measurements for one move.
 struct Moved {
-    /// From the request to the new reader.
+    /// Time from the move request until the new reader connected.
     took: Duration,
-    /// The time without a reader.
+    /// Time for which the feed had no reader.
     gap: Duration,
 }
 
-/// Moves so many flows of each cluster, and prints what that cost.
+/// Moves `moves` flows in each cluster and prints the measurements.
 pub(crate) async fn move_by_turns(sides: &mut [Side], moves: usize) {
     let mut moved: Vec<Vec<Moved>> = sides.iter().map(|_| Vec::new()).collect();
     for side in sides.iter_mut() {
@@ -35,7 +35,7 @@ pub(crate) async fn move_by_turns(sides: &mut [Side], moves: usize) {
     for (side, moved) in sides.iter().zip(&moved) {
         let (took, gap) = (Figures::of(all(moved, |one| one.took)), Figures::of(all(moved, |one| one.gap)));
         println!(
-            "{moves} moves: read elsewhere after {:?} and {:?} (median and longest), without a reader for {:?} and {:?}{}",
+            "{moves} moves: new reader after {:?} and {:?} (median and longest), no reader for {:?} and {:?}{}",
             took.p50,
             took.longest,
             gap.p50,
@@ -45,7 +45,7 @@ pub(crate) async fn move_by_turns(sides: &mut [Side], moves: usize) {
     }
     if let [embedded, database] = &moved[..] {
         compare("moves", all(embedded, |one| one.took), all(database, |one| one.took));
-        compare("gaps of moves", all(embedded, |one| one.gap), all(database, |one| one.gap));
+        compare("gaps during moves", all(embedded, |one| one.gap), all(database, |one| one.gap));
     }
 }
 
@@ -57,14 +57,14 @@ async fn move_one(bed: &mut Bed, feed: usize) -> Moved {
     let body = json!({ "to": bed.fleet.name(next) }).to_string();
     let (api, since, start) = (bed.api(), bed.server.now(), Instant::now());
     let path = format!("/v1/flows/{name}/move");
-    api.call(Method::POST, &path, Some(("application/json", body))).await.expect("it is asked to move");
+    api.call(Method::POST, &path, Some(("application/json", body))).await.expect("the move request succeeds");
     let visits = loop {
         let ledger = bed.server.ledger();
         let visits = ledger.visits(feed);
         if visits.last().is_some_and(|last| last.from >= since) {
             break visits.to_vec();
         }
-        assert!(start.elapsed() < PATIENCE, "{name} does not move");
+        assert!(start.elapsed() < PATIENCE, "{name} did not move in time");
         sleep(Duration::from_millis(2)).await;
     };
     let [.., former, new] = &visits[..] else { panic!("it had a reader before") };
