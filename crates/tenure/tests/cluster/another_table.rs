@@ -1,6 +1,6 @@
-//! A flow that gets another table gets its whole feed there, whichever way it came to it; one that was
-//! elsewhere for a while goes on where it was. What a person wants from the beginning comes from there even if
-//! the flow is removed before it could.
+//! Tests of changing a flow's sink. A flow that is given a different table, by an update or by being deleted and
+//! recreated, stores its complete feed there. A flow that returns to an earlier sink resumes at its old position. A
+//! restart from the beginning takes effect even if the flow is deleted before it could run.
 
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -8,7 +8,8 @@ use tenure_fleet::{documents::TABLE, feeds::FeedPlan};
 
 use crate::support::cluster::{Bed, PATIENCE, figure, until};
 
-/// Far enough into the feed that its beginning is missed where it is resumed.
+/// Number of rows to wait for. It is large enough that wrongly resuming from the old position would leave a visible gap
+/// at the start.
 const ROWS: i64 = 10;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -23,9 +24,9 @@ async fn a_feed_begins_anew_in_another_table_and_goes_on_after_a_detour() {
     change(&mut bed, 0, &elsewhere).await;
     is_whole(&bed, 0, "updated").await;
 
-    // What a flow of that name had stored is still known.
+    // The sink still has the fence row, with the position, of the deleted flow with the same ID.
     let gone = format!("/v1/flows/{}", bed.server.name(1));
-    bed.api().call(Method::DELETE, &gone, None).await.expect("it is forgotten");
+    bed.api().call(Method::DELETE, &gone, None).await.expect("the flow is deleted");
     bed.api().put(&into(&bed, 1, "applied_again")).await.expect("it is applied again");
     is_whole(&bed, 1, "applied_again").await;
 
@@ -36,7 +37,7 @@ async fn a_feed_begins_anew_in_another_table_and_goes_on_after_a_detour() {
     change(&mut bed, 2, &stored).await;
     let detour = [bed.server.name(2).to_owned()].into();
     bed.close(&detour).await;
-    figure("two feeds began anew in another table, one went on after a detour over standard output");
+    figure("two feeds started from the beginning in another table; one resumed after writing to standard output");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -48,14 +49,16 @@ async fn a_feed_that_shall_begin_anew_does_so_after_its_flow_was_removed() {
     let (id, database) = (bed.server.name(0).to_owned(), bed.database().await);
     let alter = |change: &str| format!("ALTER TABLE {TABLE} RENAME COLUMN {change}");
     database.batch_execute(&alter("seq TO elsewhere")).await.expect("the table no longer fits");
-    until("nobody can claim the table", PATIENCE, || async {
+    until("the flow stops running because of the changed table", PATIENCE, || async {
         let flows = bed.fleet.api(0).flows().await.unwrap_or_default();
         flows.get(&id).is_some_and(|flow| flow.state != "running")
     })
     .await;
     let (api, path) = (bed.api(), format!("/v1/flows/{id}"));
     let from_start = ("application/json", json!({ "from_start": true }).to_string());
-    api.call(Method::POST, &format!("{path}/restart"), Some(from_start)).await.expect("it shall begin anew");
+    api.call(Method::POST, &format!("{path}/restart"), Some(from_start))
+        .await
+        .expect("the restart from the beginning is accepted");
     api.call(Method::DELETE, &path, None).await.expect("it is removed");
 
     database.batch_execute(&alter("elsewhere TO seq")).await.expect("the table fits again");
@@ -65,7 +68,7 @@ async fn a_feed_that_shall_begin_anew_does_so_after_its_flow_was_removed() {
         database.query_one(&firsts, &[]).await.is_ok_and(|row| row.get::<_, i64>(0) == 2)
     })
     .await;
-    figure("a feed began anew although its flow was removed first");
+    figure("a feed restarted from the beginning although its flow was deleted first");
 }
 
 fn into(bed: &Bed, feed: usize, table: &str) -> Value {
@@ -74,20 +77,21 @@ fn into(bed: &Bed, feed: usize, table: &str) -> Value {
     document
 }
 
-/// Applies a document, and waits until the flow runs by it.
+/// Applies a document and waits until the flow is running with it.
 async fn change(bed: &mut Bed, feed: usize, document: &Value) {
     let id = bed.server.name(feed).to_owned();
     let former = bed.flows().await.remove(&id).expect("the flow").token;
     let api = bed.api();
     api.put(document).await.expect("it is applied");
-    until("it runs by the new document", PATIENCE, || async {
+    until("the flow runs with the new document", PATIENCE, || async {
         let flows = api.flows().await.unwrap_or_default();
         flows.get(&id).is_some_and(|flow| flow.state == "running" && flow.token != former)
     })
     .await;
 }
 
-/// Waits until the table has some rows of the feed: all from the first on, each once.
+/// Waits until the table has at least `MIN_ROWS` rows of the feed, and asserts that they start at 1 without gaps or
+/// duplicates.
 async fn is_whole(bed: &Bed, feed: usize, table: &str) {
     let (client, name) = (bed.database().await, bed.server.name(feed));
     let sql = format!("SELECT count(*), min(seq), max(seq), count(DISTINCT seq) FROM {table} WHERE feed = $1");
@@ -96,7 +100,7 @@ async fn is_whole(bed: &Bed, feed: usize, table: &str) {
         let rows: i64 = row.get(0);
         if rows > 0 {
             let span: [i64; 3] = [row.get(1), row.get(2), row.get(3)];
-            assert_eq!(span, [1, rows, rows], "{name} in {table}: first, last, different ones");
+            assert_eq!(span, [1, rows, rows], "{name} in {table}: first, last and number of distinct records");
         }
         rows >= ROWS
     })

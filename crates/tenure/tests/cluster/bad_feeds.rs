@@ -1,5 +1,5 @@
-//! Feeds that refuse, flood, send a line of 10 MiB, half a character, or nothing: each is stated for
-//! what it is, no node falls over, and the feeds beside them flow on.
+//! Tests with feeds that refuse connections, flood, send a 10 MiB line, send invalid UTF-8, or send nothing. Each
+//! problem is reported correctly, no node crashes, and the other feeds keep running.
 
 use std::collections::BTreeSet;
 
@@ -48,12 +48,12 @@ async fn feeds_that_misbehave_are_stated_for_what_they_are_and_disturb_nobody() 
     for feed in [LONG_LINE, HALF_UTF8, HALF_UTF8_MESSAGE] {
         is_kept_aside(&bed, feed).await;
     }
-    until("the flood lands, too", PATIENCE, || async {
+    until("the flooding feed's rows are stored too", PATIENCE, || async {
         bed.rows().await.get(bed.server.name(FLOODS)).is_some_and(|rows| *rows > 20_000)
     })
     .await;
     bed.fleet.check().expect("the node lives");
-    assert_eq!(bed.flows().await[bed.server.name(PROPER)].epoch(), Some(1), "nobody was moved for it");
+    assert_eq!(bed.flows().await[bed.server.name(PROPER)].epoch(), Some(1), "the healthy flow was not moved");
     let flowing = [PROPER, FLOODS, LONG_LINE, HALF_UTF8].map(|feed| bed.server.name(feed).to_owned());
     bed.close(&BTreeSet::from(flowing)).await;
 }
@@ -63,17 +63,18 @@ fn document(bed: &Bed, feed: usize) -> Value {
     let mut document = documents::flow(&bed.server, feed, way, &documents::postgres("PG_URL"));
     match feed {
         SILENT => document["supervision"] = json!({ "freshness": "1s" }),
-        // Nobody listens there.
+        // Nothing listens on this port.
         NOBODY => document["source"]["tcp"]["address"] = json!("127.0.0.1:1"),
         _ => {}
     }
     document
 }
 
-/// The flow's reason, or its latest error if it runs again at the moment, is one of those.
+/// Waits until the flow's reason has one of `codes`. The last error also counts, because the flow may be running again
+/// when it is polled.
 async fn is_stated(bed: &mut Bed, feed: usize, codes: &[&str]) {
     let (api, name) = (bed.api(), bed.server.name(feed).to_owned());
-    until(&format!("{name} is said to be one of {codes:?}"), PATIENCE, || async {
+    until(&format!("{name} reports one of {codes:?}"), PATIENCE, || async {
         let Ok(flow) = api.flow(&name).await else { return false };
         let said = [&flow["reason"], &flow["last_error"]];
         said.into_iter().any(|reason| reason["code"].as_str().is_some_and(|code| codes.contains(&code)))
@@ -83,11 +84,11 @@ async fn is_stated(bed: &mut Bed, feed: usize, codes: &[&str]) {
     figure(format!("{name}: {} {} {}", flow["state"], flow["reason"], flow["last_error"]));
 }
 
-/// The bad line is in the database's table of rejected records, with its error.
+/// Waits until the bad line is in the `tenure_rejected` table, and prints its error.
 async fn is_kept_aside(bed: &Bed, feed: usize) {
     let (client, name) = (bed.database().await, bed.server.name(feed));
     let sql = "SELECT error, length FROM tenure_rejected WHERE flow = $1";
-    until(&format!("the bad line of {name} is kept aside"), PATIENCE, || async {
+    until(&format!("the bad line of {name} is stored as rejected"), PATIENCE, || async {
         client.query(sql, &[&name]).await.is_ok_and(|rows| !rows.is_empty())
     })
     .await;

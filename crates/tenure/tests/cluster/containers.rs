@@ -1,4 +1,5 @@
-//! What containers ask of a node: it learns from its host who it is, and it ends in time, whatever hangs.
+//! Tests of running in a container: a node takes its name and zone from the ECS task metadata, and shuts down in time
+//! even if a sink hangs.
 
 use std::{
     process::{Child, Command, Stdio},
@@ -13,7 +14,7 @@ use tokio::net::TcpListener;
 
 use crate::support::cluster::{Bed, PATIENCE, figure, until};
 
-/// A container is killed thirty seconds after SIGTERM.
+/// Maximum time for a node to shut down. A container is killed 30 seconds after SIGTERM.
 const ENDS_WITHIN: Duration = Duration::from_secs(25);
 const FEEDS: usize = 30;
 
@@ -35,12 +36,12 @@ async fn a_server_whose_sink_hangs_is_gone_in_time_and_is_no_member_any_more() {
     bed.fleet.signal(2, Signal::TERM).expect("the signal is sent");
     let ended = bed.fleet.process(2).expect("a process").end_within(PATIENCE).await.expect("its status");
     let took = told.elapsed();
-    figure(format!("a server whose sink hangs is gone {took:.1?} after SIGTERM"));
+    figure(format!("a server whose sink hangs exited {took:.1?} after SIGTERM"));
     let said = bed.fleet.plan_of(2).last_words(20);
     assert!(ended.is_some_and(|status| status.success()) && took < ENDS_WITHIN, "{took:?}\n{said}");
     bed.fleet.kill(2).expect("nothing is left of it");
     let cluster = bed.fleet.cluster().await.expect("the others answer");
-    assert!(!cluster.voters().contains(&"n3".to_owned()), "it has given back its vote\n{said}");
+    assert!(!cluster.voters().contains(&"n3".to_owned()), "the server is still a Raft voter\n{said}");
 
     hold.rollback().await.expect("the table is free");
     bed.even().await;
@@ -48,7 +49,7 @@ async fn a_server_whose_sink_hangs_is_gone_in_time_and_is_no_member_any_more() {
     bed.close(&all).await;
 }
 
-/// What the metadata service does when it is asked.
+/// The way that the mock metadata service responds.
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum Manner {
     Tells,
@@ -56,7 +57,7 @@ enum Manner {
     Babbles,
 }
 
-/// A task as Fargate describes it. Gives the URL that its containers are told.
+/// Starts a mock metadata service that describes a Fargate task. Returns the URL to pass to the node.
 async fn metadata(manner: Manner) -> String {
     let task = json!({
         "Cluster": "default", "TaskARN": "arn:aws:ecs:us-west-2:111122223333:task/default/158d1c8083dd49d6b527399fd6414f5c",
@@ -77,7 +78,7 @@ async fn metadata(manner: Manner) -> String {
     url
 }
 
-/// A node that was told no name, and ends with this.
+/// A node process that was started without `--name`. It is killed when dropped.
 struct Nameless(Child);
 
 impl Drop for Nameless {
@@ -115,8 +116,13 @@ async fn a_task_of_ecs_gives_a_node_its_name_and_zone_and_one_that_does_not_answ
         let node = &nodes["nodes"][0];
         let knows = node["name"] == "158d1c8083dd" && node["labels"]["zone"] == "us-west-2d";
         assert_eq!(knows, manner == Manner::Tells, "{node}");
-        assert_eq!(said().contains("does not tell about this task"), manner != Manner::Tells, "{manner:?}: {}", said());
-        // Every line is for a program to read, also those that are no part of the log.
+        assert_eq!(
+            said().contains("cannot fetch the ECS task metadata"),
+            manner != Manner::Tells,
+            "{manner:?}: {}",
+            said()
+        );
+        // With `--log-format json` every line must be JSON, including output that does not come from the logger.
         let lines: Vec<Value> = said().lines().map(|line| serde_json::from_str(line).expect(line)).collect();
         let is_up =
             |line: &Value| line["fields"]["message"].as_str().is_some_and(|said| said.contains("is up, API on"));

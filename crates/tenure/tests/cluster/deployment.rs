@@ -1,5 +1,5 @@
-//! Servers without a disk or a name of their own: as many as expected found one cluster, and each may be replaced by
-//! a new one at any time, while feeds are read.
+//! Tests of servers without a persistent disk or name. The expected number of servers bootstraps one cluster, and any
+//! server can be replaced at any time while feeds are being read.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -9,13 +9,14 @@ use tokio::time::{Instant, sleep};
 
 use crate::support::cluster::{Bed, PATIENCE, figure};
 
-/// What a container is started with, each alike.
+/// The arguments that every server is started with.
 const ALIKE: &[&str] = &["--bootstrap-expect", "3", "--ephemeral"];
-/// Flows that run from the start; and how many more are applied after every step, to see writes.
+/// Number of flows that run from the start. `MORE` further flows are applied after each step, to check that writes
+/// work.
 const FEEDS: usize = 200;
 const MORE: usize = 10;
 
-/// Nodes that are not started yet, all told the same: where each of them is, and who is there already.
+/// Configures `count` new nodes without starting them. All get the same join list: the running nodes and the new ones.
 fn plan(bed: &mut Bed, count: usize) -> Vec<usize> {
     let mut known = bed.fleet.awake();
     let new: Vec<usize> = (0..count).map(|_| bed.plan("all")).collect();
@@ -27,7 +28,7 @@ fn plan(bed: &mut Bed, count: usize) -> Vec<usize> {
     new
 }
 
-/// Waits until exactly those that live vote.
+/// Waits until the Raft voters are exactly the nodes that are running.
 async fn living_voters(bed: &mut Bed) {
     let start = Instant::now();
     loop {
@@ -38,7 +39,7 @@ async fn living_voters(bed: &mut Bed) {
             return;
         }
         bed.fleet.check().expect("the nodes live");
-        assert!(start.elapsed() < PATIENCE, "{voters:?} vote, and {alive:?} live");
+        assert!(start.elapsed() < PATIENCE, "the voters are {voters:?}, but the running nodes are {alive:?}");
         sleep(Duration::from_millis(100)).await;
     }
 }
@@ -50,10 +51,13 @@ async fn servers_started_alike_found_one_cluster_and_each_is_replaced_under_load
     for node in &founders[..2] {
         bed.fleet.start(*node).expect("the process starts");
     }
-    // Two of three are no cluster, however long they wait.
+    // Two of the three expected servers must not bootstrap a cluster, however long they wait.
     sleep(Duration::from_secs(3)).await;
     for node in &founders[..2] {
-        assert!(!bed.fleet.api(*node).patient(Duration::from_secs(1)).is_ready().await, "two of three servers serve");
+        assert!(
+            !bed.fleet.api(*node).patient(Duration::from_secs(1)).is_ready().await,
+            "a server is ready although only two of three have started"
+        );
     }
     let all_here = Instant::now();
     bed.fleet.start(founders[2]).expect("the process starts");
@@ -62,7 +66,7 @@ async fn servers_started_alike_found_one_cluster_and_each_is_replaced_under_load
     }
     living_voters(&mut bed).await;
     figure(format!(
-        "three servers with the same settings are one cluster {:.1?} after the last came",
+        "three servers with the same settings formed one cluster {:.1?} after the last one started",
         all_here.elapsed()
     ));
     bed.run_feeds(0..FEEDS).await;
@@ -71,7 +75,7 @@ async fn servers_started_alike_found_one_cluster_and_each_is_replaced_under_load
     for signal in [Signal::TERM, Signal::KILL] {
         for old in bed.fleet.awake() {
             replace(&mut bed, old, signal).await;
-            // A write, and everything runs.
+            // Check that writes work and that every flow runs.
             bed.run_feeds(written..written + MORE).await;
             written += MORE;
         }
@@ -94,7 +98,7 @@ async fn two_of_three_are_lost_with_their_disks_and_the_third_goes_on_when_it_is
     bed.start(2).await;
     bed.fleet.plan_mut(2).extra.pop();
     bed.even().await;
-    figure(format!("every flow runs on the survivor {:.1?} after it was told to end", since.elapsed()));
+    figure(format!("every flow runs on the survivor {:.1?} after its SIGTERM", since.elapsed()));
     for new in plan(&mut bed, 2) {
         bed.start(new).await;
     }
@@ -129,7 +133,8 @@ async fn after_a_full_stop_any_two_of_three_are_enough_to_go_on() {
     bed.close(&all).await;
 }
 
-/// SIGTERM: the new one comes first, as in a deployment. SIGKILL: as a scheduler finds out.
+/// Replaces a server. With SIGTERM the new server starts first, as in a rolling deployment. With SIGKILL it starts
+/// afterwards, as when a scheduler notices a crash.
 async fn replace(bed: &mut Bed, old: usize, signal: Signal) {
     let new = if signal == Signal::TERM {
         let new = plan(bed, 1)[0];
@@ -148,5 +153,5 @@ async fn replace(bed: &mut Bed, old: usize, signal: Signal) {
     }
     living_voters(bed).await;
     let name = bed.fleet.name(old);
-    figure(format!("{signal:?} to {name}: gone after {ended:.1?}, three living voters after {:.1?}", told.elapsed()));
+    figure(format!("{signal:?} to {name}: exited after {ended:.1?}, three live voters after {:.1?}", told.elapsed()));
 }

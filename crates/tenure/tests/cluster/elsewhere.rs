@@ -1,9 +1,9 @@
-//! Hosts that were made for the test, with networks and mounts of their own: an API that others call with a token, nodes
-//! that are all started alike, and one that may write to a single directory.
+//! Tests on simulated hosts with their own network and mount namespaces: calling the API from another host with an API
+//! token, starting all nodes with identical settings, and running with only one writable directory.
 
 use std::{path::Path, process::Command};
 
-/// Runs a script in namespaces of its own, and gives what it says.
+/// Runs a script in new namespaces and returns its standard output and standard error.
 fn said(script: &str) -> (String, String) {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/hosts").join(script);
     let done = Command::new("timeout")
@@ -21,7 +21,7 @@ fn said(script: &str) -> (String, String) {
 fn the_api_of_a_cluster_with_a_secret_is_used_from_elsewhere_with_a_token_alone() {
     let (said, complaints) = said("elsewhere.sh");
     for line in [
-        "health: the node answers",
+        "health: the node is alive",
         "here: n1",
         "elsewhere: n1 w1",
         "curl 7070: name:n1 name:w1",
@@ -30,17 +30,17 @@ fn the_api_of_a_cluster_with_a_secret_is_used_from_elsewhere_with_a_token_alone(
         "openssl: TLSv1.2 Verify return code: 0 (ok)",
         "proxy: n1 w1",
         "a page of others: host_not_allowed",
-        "a token ends soon",
+        "an API token expires soon",
     ] {
         assert!(said.lines().any(|known| known == line), "{line:?} is missing in:\n{said}\n{complaints}");
     }
     let told = |about: &str, why: &str| said.lines().any(|line| line.starts_with(about) && line.contains(why));
     for (about, why) in [
         ("no token:", "TENURE_TOKEN"),
-        ("a change:", "change nothing"),
-        ("its changes:", "change nothing"),
-        ("not for others:", "give a loopback address"),
-        ("not itself:", "is this proxy itself"),
+        ("a change:", "is read-only and cannot make changes"),
+        ("its changes:", "is read-only and cannot make changes"),
+        ("not for others:", "use a loopback address"),
+        ("not itself:", "is this proxy's own address"),
     ] {
         assert!(told(about, why), "{about} {why}:\n{said}\n{complaints}");
     }
@@ -52,7 +52,7 @@ fn three_hosts_with_the_same_variables_are_one_cluster_and_two_are_none() {
     let lines: Vec<&str> = said.lines().collect();
     let [two, of @ ..] = &lines[..] else { panic!("{complaints}") };
     assert_eq!(*two, "two: not in a cluster yet");
-    let ids: Vec<&str> = of.iter().filter_map(|line| Some(line.split_once(": cluster id")?.1)).collect();
+    let ids: Vec<&str> = of.iter().filter_map(|line| Some(line.split_once(": cluster ID")?.1)).collect();
     assert!(ids.len() == 3 && ids.iter().all(|id| *id == ids[0] && !id.is_empty()), "{said}\n{complaints}");
 }
 

@@ -1,5 +1,5 @@
-//! A cluster is founded anew beside sinks that remember a greater lineage: its clock is behind, or the
-//! former one's was ahead.
+//! Tests a newly bootstrapped cluster whose sinks hold a higher lineage than its own. This happens if the new cluster's
+//! clock is behind, or the old cluster's clock was ahead.
 
 use std::{
     path::Path,
@@ -15,13 +15,13 @@ use tenure_fleet::{
 };
 use tokio::time::sleep;
 
-/// Longer than anything here takes; a test that needs it has failed.
+/// Timeout for every wait in this file. A passing test never comes close to it.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
     let start = Instant::now();
     while !condition().await {
-        assert!(start.elapsed() < PATIENCE, "not in time: {what}");
+        assert!(start.elapsed() < PATIENCE, "timed out waiting until {what}");
         sleep(Duration::from_millis(50)).await;
     }
 }
@@ -33,7 +33,7 @@ async fn a_feed_that_is_parked_for_a_greater_lineage_goes_on_when_a_person_resta
     let server = FeedServer::start(&FeedPlan::new(1)).expect("a feed server");
     let flow = documents::flow(&server, 0, Way::Tcp, &documents::sqlite(&file));
     let mut fleet = Fleet::new(Path::new(env!("CARGO_BIN_EXE_tenure")), dir.path()).expect("a fleet");
-    // A cluster that lasts as long as its process.
+    // With the in-memory store, each start of the process creates a new cluster.
     let node = fleet.plan(&["--store", "memory"], &[]).expect("a plan");
     let api = fleet.api(node).clone();
     let name = server.name(0);
@@ -63,7 +63,7 @@ async fn a_feed_that_is_parked_for_a_greater_lineage_goes_on_when_a_person_resta
 
     api.tell(name, "restart").await.expect("restarted");
     until("it runs", async || told().await["state"] == "running" && rows() > stored).await;
-    assert!(number("SELECT lineage FROM tenure_flow_fence") > before, "whoever wrote before is fenced off");
+    assert!(number("SELECT lineage FROM tenure_flow_fence") > before, "the previous writer is fenced off");
     let holes = format!("SELECT max(seq) - min(seq) + 1 - count(*) FROM {TABLE}");
-    assert_eq!(number(&holes), 0, "it went on from its position");
+    assert_eq!(number(&holes), 0, "the flow resumed from its position");
 }

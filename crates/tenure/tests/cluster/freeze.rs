@@ -1,5 +1,5 @@
-//! A node frozen in mid-load, 20 times: its flows go on elsewhere, it wakes up with connections and
-//! data in hand, and not one of its rows enters the database.
+//! Freezes a node under load, up to 20 times. Its flows fail over to other nodes. It then wakes up with open
+//! connections and buffered data, and none of those stale rows may reach the database.
 
 use std::{
     collections::BTreeSet,
@@ -17,14 +17,15 @@ use tokio::{task::JoinHandle, time::sleep};
 use crate::support::cluster::{Bed, figure};
 
 const FROZEN: Duration = Duration::from_secs(15);
-/// No claim may wait longer than this on a frozen node's transactions.
+/// Maximum time that a claim may be blocked by a frozen node's transactions.
 const CLAIM_WAIT: Duration = Duration::from_secs(2);
 
-/// The table, with the writer of each row by the database's own word: the name of its connection.
+/// Creates the sink table with an extra column, in which the database records the name of the connection that wrote
+/// each row.
 const TABLE: &str = "CREATE TABLE trades (feed text, seq bigint, at bigint, price numeric,
     writer text DEFAULT current_setting('application_name'))";
 
-/// How many times the writer of a feed's rows changed, plus one, in the order of the records.
+/// Counts, for each feed, the runs of consecutive records that have the same writer.
 const RUNS: &str = "SELECT feed, count(*) FROM (
     SELECT feed, lag(writer) OVER (PARTITION BY feed ORDER BY seq) IS DISTINCT FROM writer AS starts FROM trades) AS rows
     WHERE starts GROUP BY feed";
@@ -48,17 +49,20 @@ async fn a_frozen_node_wakes_up_fenced_and_writes_no_stale_row() {
     }
     let refused = bed.metric("tenure_writes_fenced_total").await;
     let longest = waits.longest();
-    figure(format!("{freezes} freezes of {FROZEN:?}: all of its flows read elsewhere after {}", spans(&resumed)));
-    figure(format!("rejoined, running and even again after {}", spans(&rejoined)));
-    figure(format!("writes refused by the fence: {refused}; longest wait for a lock: {longest:?}"));
+    figure(format!(
+        "{freezes} freezes of {FROZEN:?}: all flows of the frozen node had a new reader after {}",
+        spans(&resumed)
+    ));
+    figure(format!("rejoined, running and rebalanced after {}", spans(&rejoined)));
+    figure(format!("writes rejected by the fence: {refused}; longest wait for a lock: {longest:?}"));
     let all = bed.all_feeds();
     bed.close(&all).await;
     no_writer_came_back(&mut bed).await;
     assert!(longest <= CLAIM_WAIT, "{longest:?}");
 }
 
-/// A row that a holder wrote after its successor had begun would show as a writer too many: each
-/// holder of a flow writes one run of records, and there are as many holders as epochs.
+/// Asserts that no holder wrote a row after its successor had started. Each holder writes one run of records and there
+/// is one holder per epoch, so a stale row would show up as more runs than epochs.
 async fn no_writer_came_back(bed: &mut Bed) {
     let flows = bed.flows().await;
     let rows = bed.database().await.query(RUNS, &[]).await.expect("the writers");
@@ -70,18 +74,18 @@ async fn no_writer_came_back(bed: &mut Bed) {
         runs += writers;
         epochs += epoch;
     }
-    figure(format!("{epochs} epochs of all flows; {runs} runs of rows by one writer each, by the database's word"));
-    assert!(runs as usize > flows.len(), "the database tells writers apart");
+    figure(format!("{epochs} epochs across all flows; the database recorded {runs} runs of rows with the same writer"));
+    assert!(runs as usize > flows.len(), "the database distinguishes the writers");
 }
 
-/// Freezes a node for a while and gives the time until all of its feeds had a reader elsewhere.
+/// Freezes a node for `FREEZE_PERIOD` and returns the time until all its feeds had a reader on another node.
 async fn freeze_once(bed: &mut Bed, node: usize) -> Duration {
     let flows = bed.flows().await;
     let victims = bed.of(&flows, node);
     assert!(!victims.is_empty());
     let (at, start) = (bed.server.now(), Instant::now());
     bed.fleet.freeze(node).expect("the process is stopped");
-    // Its sockets stay open, so what counts is a new reader.
+    // The frozen node's sockets stay open, so wait for new readers rather than for disconnects.
     let waiting = |bed: &Bed| {
         let came: BTreeSet<String> = bed.came_since(at);
         victims.difference(&came).count()
@@ -101,7 +105,7 @@ fn spans(spans: &[Duration]) -> String {
     format!("{} ms (median), {} ms (longest)", p50.as_millis(), longest.as_millis())
 }
 
-/// Looks at PostgreSQL's own list of who waits for a lock, and for how long.
+/// Polls `pg_stat_activity` to find the longest time that any query waits for a lock.
 struct Waits {
     longest_ms: Arc<AtomicU64>,
     watcher: JoinHandle<()>,

@@ -1,4 +1,4 @@
-//! Ordinary hosts: few open files allowed, a log that nobody reads, a terminal that is closed.
+//! Tests of common host conditions: a low limit on open files, a log pipe that nothing reads, and a closed terminal.
 
 use std::{
     net::TcpStream,
@@ -18,12 +18,13 @@ use tenure_fleet::{
 };
 use tokio::time::sleep;
 
-/// Longer than anything here takes; a test that needs it has failed.
+/// Timeout for every wait in this file. A passing test never comes close to it.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// A pipe that nobody empties, full; and nobody is left behind when the node has ended.
+/// Shell commands that redirect standard error to a full pipe that is never read. The process that holds the pipe exits
+/// with the node.
 const FULL_PIPE: &str = "exec 2> >(exec tail --pid=$$ -f /dev/null); timeout 0.3 cat /dev/zero >&2";
 
-/// Nodes on hosts of their own making.
+/// Nodes that are each started from a shell with a custom set-up.
 struct Hosts {
     fleet: Fleet,
     dir: tempfile::TempDir,
@@ -36,7 +37,7 @@ impl Hosts {
         Hosts { fleet: Fleet::new(&program, dir.path()).expect("a fleet"), dir }
     }
 
-    /// A node that serves, started by a shell that has done `prepare` before.
+    /// Starts a node from a shell that first runs `prepare`, and waits until the node is ready.
     async fn add(&mut self, prepare: &str, extra: &[&str]) -> usize {
         let env = [("PREPARE", prepare), ("NODE", env!("CARGO_BIN_EXE_tenure"))];
         let env = env.map(|(name, value)| (name.to_owned(), value.to_owned()));
@@ -63,13 +64,13 @@ impl Hosts {
         (0..count).map(|feed| documents::flow(server, feed, Way::Tcp, &self.sink())).collect()
     }
 
-    /// Sends a signal that should end the node in order, and waits until it has.
+    /// Sends a signal that should shut the node down gracefully, and waits for a successful exit.
     async fn ends(&mut self, node: usize, signal: Signal) {
         self.fleet.signal(node, signal).expect("the signal is sent");
         let process = self.fleet.process(node).expect("a process");
         let ended = process.end_within(PATIENCE).await.expect("a status");
         assert_eq!(ended.map(|status| status.code()), Some(Some(0)), "{}", self.fleet.plan_of(node).last_words(20));
-        // Nobody is to find it missing.
+        // Remove the process from the fleet, so that `check` does not report the exit as a crash.
         self.fleet.kill(node).expect("nothing is left of it");
     }
 
@@ -81,12 +82,12 @@ impl Hosts {
 async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
     let start = Instant::now();
     while !condition().await {
-        assert!(start.elapsed() < PATIENCE, "not in time: {what}");
+        assert!(start.elapsed() < PATIENCE, "timed out waiting until {what}");
         sleep(Duration::from_millis(50)).await;
     }
 }
 
-/// How many flows run, and the reasons of the others.
+/// Returns the number of running flows and the reasons of the waiting ones.
 async fn states(api: &Api) -> (usize, Vec<Value>) {
     let flows = api.flows().await.expect("the API answers");
     let running = flows.values().filter(|flow| flow.state == "running").count();
@@ -130,21 +131,25 @@ async fn a_node_with_more_flows_than_files_runs_what_fits_and_says_why_the_other
     })
     .await;
     let (_, waiting) = states(&hosts.api(node)).await;
-    assert!(waiting.len() > 320 - 225, "the last quarter of 300 is for others, and {} flows wait", waiting.len());
+    assert!(
+        waiting.len() > 320 - 225,
+        "a quarter of the 300 descriptors is reserved, but only {} flows are waiting",
+        waiting.len()
+    );
     for reason in &waiting {
         assert_eq!(reason["code"], "paced", "{reason}");
         let detail = reason["detail"].as_str().unwrap_or_default();
-        assert!(detail.contains("300 files") && detail.contains("LimitNOFILE="), "{detail}");
+        assert!(detail.contains("limit of 300 open files") && detail.contains("LimitNOFILE="), "{detail}");
     }
 
-    // Callers that stay do not take the store's files, and make room when they go.
+    // Idle API connections must not use up the store's file descriptors, and must release theirs when they close.
     let api = hosts.fleet.api(node).address();
     let crowd: Vec<TcpStream> = (0..200).filter_map(|_| TcpStream::connect(api).ok()).collect();
-    assert_eq!(crowd.len(), 200, "the kernel takes them");
+    assert_eq!(crowd.len(), 200, "the kernel accepts the connections");
     drop(crowd);
     until("the API answers again", async || hosts.api(node).flows().await.is_ok()).await;
 
-    // Another node gets through to it, and takes what does not fit.
+    // Another node can still connect to this one, and takes over the flows that do not fit.
     let other = hosts.add("", &["--role", "worker"]).await;
     until("the other node runs its share", async || {
         let flows = hosts.api(node).flows().await.expect("the API answers");
@@ -186,7 +191,7 @@ async fn a_node_whose_log_nobody_reads_hands_its_flows_over() {
     let server = FeedServer::start(&FeedPlan::new(6)).expect("a feed server");
     let first = hosts.add("", &[]).await;
     hosts.run(first, &hosts.feeds(&server, 6)).await;
-    // The reader of one has gone, that of the other never reads.
+    // The first node's log reader exits, and the second node's never reads.
     for prepare in ["exec 2> >(head -n 1)", FULL_PIPE] {
         let node = hosts.add(prepare, &["--role", "worker"]).await;
         let name = hosts.fleet.name(node).to_owned();
@@ -198,7 +203,7 @@ async fn a_node_whose_log_nobody_reads_hands_its_flows_over() {
         };
         until("it has its share", async || on_it().await == (3, true)).await;
         hosts.ends(node, Signal::TERM).await;
-        assert_eq!(on_it().await.0, 0, "what it had is elsewhere when it ends: {prepare}");
+        assert_eq!(on_it().await.0, 0, "the node's flows are handed over before it exits: {prepare}");
     }
 }
 
@@ -207,15 +212,15 @@ async fn a_node_whose_terminal_is_closed_ends_in_order_unless_it_was_to_outlive_
     let mut hosts = Hosts::new();
     let node = hosts.add("exec 0<>/dev/ptmx", &[]).await;
     hosts.ends(node, Signal::HUP).await;
-    assert!(hosts.said(node).contains("everything is handed over"), "{}", hosts.said(node));
+    assert!(hosts.said(node).contains("finished handing over this node's flows"), "{}", hosts.said(node));
 
     let mut hosts = Hosts::new();
     let node = hosts.add("exec 0<>/dev/ptmx; trap '' HUP", &[]).await;
     hosts.fleet.signal(node, Signal::HUP).unwrap();
-    // A signal is there before the next call is.
+    // The signal is delivered before the next request arrives.
     assert!(hosts.api(node).is_ready().await);
     hosts.ends(node, Signal::TERM).await;
-    // By now it has said all that it had to say.
+    // The node has exited, so its log is complete.
     assert!(!hosts.said(node).contains("SIGHUP"), "{}", hosts.said(node));
 }
 
@@ -226,7 +231,7 @@ async fn a_node_that_never_had_a_terminal_says_that_a_reload_changes_nothing() {
     let mut ports = Ports::new().unwrap();
     let (api, peer) = (ports.free().unwrap(), ports.free().unwrap());
     let child_of = std::process::id().to_string();
-    // A session of its own has no terminal, wherever this test runs.
+    // `setsid` starts a new session without a controlling terminal, wherever this test runs.
     let mut node = Command::new("env")
         .args([
             "--default-signal=HUP",
@@ -251,7 +256,7 @@ async fn a_node_that_never_had_a_terminal_says_that_a_reload_changes_nothing() {
     let serving = Api::at(api).patient(Duration::from_secs(2));
     until("it serves", async || serving.is_ready().await).await;
     signal(Signal::HUP);
-    until("it says so", async || said().contains("SIGHUP changes nothing")).await;
+    until("the node logs the SIGHUP", async || said().contains("ignoring SIGHUP")).await;
     assert!(serving.is_ready().await);
     signal(Signal::TERM);
     assert_eq!(node.wait().unwrap().code(), Some(0), "{}", said());

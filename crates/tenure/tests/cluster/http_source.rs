@@ -1,4 +1,4 @@
-//! Feeds over HTTP, from servers that cut, redirect and refuse.
+//! Tests of HTTP sources against servers that cut streams short, redirect and return errors.
 
 use std::{
     sync::{Arc, Mutex},
@@ -16,19 +16,20 @@ use tokio::{
 use crate::support::cluster::{Bed, CALM, PATIENCE, figure, until};
 
 const EVENTS: &str = "200 OK\r\nContent-Type: text/event-stream; charset=utf-8";
-/// In the place of a status: no answer at all.
+/// Used instead of a status line to make the server hang without responding.
 const HANGS: &str = "";
-/// The last chunk of a body.
+/// The terminating chunk of a chunked body.
 const END: &str = "0\r\n\r\n";
 
-/// A web server, and the heads of its requests.
+/// A mock HTTP server that records the request line and headers of each request.
 struct Upstream {
     url: String,
     asked: Arc<Mutex<Vec<String>>>,
 }
 
 impl Upstream {
-    /// Answers each request with a status and headers, and with a chunked body, piece by piece.
+    /// Starts the server. `respond` returns the status and headers for a request, and the pieces of its chunked body,
+    /// which are sent one at a time.
     async fn start(answer: impl Fn(&str) -> (String, Vec<String>) + Send + 'static) -> Upstream {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let upstream = Upstream { url: format!("http://{}", listener.local_addr().unwrap()), asked: Arc::default() };
@@ -66,7 +67,7 @@ fn chunk(text: &str) -> String {
     format!("{:x}\r\n{text}\r\n", text.len())
 }
 
-/// The number behind that text; 0 without one.
+/// Returns the number that follows `text` in the request, or 0 if there is none.
 fn number_after(text: &str, request: &str) -> u64 {
     request.split_once(text).and_then(|(_, rest)| rest.split_whitespace().next()?.parse().ok()).unwrap_or(0)
 }
@@ -77,7 +78,7 @@ fn flow(id: &str, http: Value, codec: Value, number: &str) -> Value {
     json!({ "id": id, "source": { "http": http }, "codec": { "ndjson": codec }, "sink": { "postgres": sink } })
 }
 
-/// Waits for so many rows, which must be 1, 2, 3 and so on. Gives how many there are.
+/// Waits for at least `least` rows, asserts that they are numbered 1, 2, 3 and so on, and returns their count.
 async fn counts_to(bed: &Bed, table: &str, least: usize) -> usize {
     let (database, sql) = (bed.database().await, format!("SELECT n FROM {table} ORDER BY n"));
     until(table, PATIENCE, async || database.query(&sql, &[]).await.is_ok_and(|rows| rows.len() >= least)).await;
@@ -100,7 +101,8 @@ async fn cut_streams_and_a_killed_holder_leave_every_id_once() {
             }
         };
         let mut pieces: Vec<String> = (last + 1..=last + 31).map(|n| chunk(&record(n))).collect();
-        // Each ends within a record: most of them properly, as a load balancer does it, and some not.
+        // Every response ends in the middle of a record. Most end with a terminating chunk, as when a load balancer
+        // cuts a stream, and some without one.
         let cut = record(last + 32);
         pieces.push(chunk(&cut[..cut.len() - 2]));
         pieces.extend((last % 5 != 1).then(|| END.to_owned()));
@@ -108,7 +110,7 @@ async fn cut_streams_and_a_killed_holder_leave_every_id_once() {
     })
     .await;
     let mut bed = Bed::new(1, 2, &FeedPlan::new(1)).await;
-    // Positions are opaque, so nothing but the right request keeps a record from being stored twice.
+    // Positions are opaque here, so only resuming with the correct request prevents duplicate rows.
     let events = |id| flow(id, json!({ "url": upstream.url, "events": true }), json!({ "position": "/id" }), "/data/n");
     let lines = |id| {
         flow(id, json!({ "url": format!("{}?after={{position|0}}", upstream.url) }), json!({ "position": "/n" }), "/n")
@@ -151,7 +153,7 @@ async fn a_foreign_redirect_gets_no_header_and_ones_own_gets_all() {
     assert!(own.asked()[1].starts_with("GET /v1/new "));
     assert!(own.asked().iter().all(|it| it.contains("x-key: MARKER") && it.contains("authorization: Basic bWU6cEA=")));
     assert!(foreign.asked().iter().all(|it| !it.contains("x-key") && !it.contains("authorization")));
-    figure(format!("the foreign server was asked {:?}", foreign.asked()[1]));
+    figure(format!("the other server received {:?}", foreign.asked()[1]));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -159,7 +161,7 @@ async fn a_polled_flow_runs_on_under_one_claim_and_stops_between_two_requests() 
     let upstream = Upstream::start(|request| match number_after("after=", request) {
         6 => ("204 No Content".to_owned(), Vec::new()),
         last => {
-            // The second page has nothing that is wanted.
+            // The filter drops every item of the second page.
             let item = |at: u64| json!({ "at": at, "n": if at > 4 { at - 2 } else { at }, "wanted": last != 2 });
             let page = format!("{:#}", json!({ "items": [item(last + 1), item(last + 2)] }));
             (
@@ -176,7 +178,7 @@ async fn a_polled_flow_runs_on_under_one_claim_and_stops_between_two_requests() 
     };
     bed.api().apply(&[polled("often", "1s"), polled("seldom", "1h")]).await.unwrap();
     let before = bed.even().await;
-    until("it asks on after nothing", PATIENCE, async || upstream.asked().len() > 5).await;
+    until("polling continues after an empty response", PATIENCE, async || upstream.asked().len() > 5).await;
     assert_eq!((counts_to(&bed, "often", 4).await, counts_to(&bed, "seldom", 2).await), (4, 2));
     assert!(bed.flows().await.values().all(|it| it.state == "running" && it.token == before[&it.id].token));
     bed.api().tell("seldom", "suspend").await.unwrap();
@@ -186,14 +188,14 @@ async fn a_polled_flow_runs_on_under_one_claim_and_stops_between_two_requests() 
 async fn an_answer_that_is_no_feed_is_named_and_204_is_not_asked_again() {
     const ANSWERS: [(&str, bool, &str); 9] = [
         ("204 No Content", true, "source_ended"),
-        ("401 Unauthorized", true, "answered 401 Unauthorized (no {x-key})"),
-        ("200 OK\r\nContent-Type: text/html", true, "answers with text/html"),
+        ("401 Unauthorized", true, "responded with 401 Unauthorized (no {x-key})"),
+        ("200 OK\r\nContent-Type: text/html", true, "responded with text/html"),
         (EVENTS, false, "`events: true`"),
-        ("200 OK\r\nContent-Encoding: gzip", false, "answers with gzip"),
+        ("200 OK\r\nContent-Encoding: gzip", false, "responded with the encoding gzip"),
         ("302 Found\r\nLocation: /5", false, "redirects more than 5 times"),
         ("200 OK\r\nContent-Type: application/json", false, "raise the codec's max_line"),
         (HANGS, true, "connected, but no response within 10s"),
-        ("200 OK", false, "`every` is for answers"),
+        ("200 OK", false, "set `every` if this URL is meant to be polled"),
     ];
     let upstream = Upstream::start(|request| {
         (ANSWERS[number_after("GET /", request) as usize].0.to_owned(), vec![chunk("no MARKER"), END.to_owned()])
@@ -212,5 +214,5 @@ async fn an_answer_that_is_no_feed_is_named_and_204_is_not_asked_again() {
     sleep(CALM).await;
     assert_eq!(times(), 1);
     api.tell("f0", "restart").await.unwrap();
-    until("a restart asks once more", PATIENCE, async || times() == 2).await;
+    until("a restart sends one more request", PATIENCE, async || times() == 2).await;
 }

@@ -1,5 +1,5 @@
-//! Servers that keep their store in a database: all are alike, all may be replaced, and the database may go away or
-//! forget.
+//! Tests of servers that keep the store in a database. All servers are identical and replaceable, and the database may
+//! become unavailable or lose data.
 
 use std::{collections::BTreeSet, process::Command, time::Duration};
 
@@ -12,16 +12,17 @@ use tokio::time::{Instant, sleep};
 
 use crate::support::cluster::{Bed, CALM, PATIENCE, Part, figure, until};
 
-/// Flows that run from the start; and how many more are applied after every step, to see writes.
+/// Number of flows that run from the start. `MORE` further flows are applied after each step, to check that writes
+/// work.
 const FEEDS: usize = 60;
 const MORE: usize = 5;
-/// How long nobody is there, and how long the database is away.
+/// Length of an outage, either of all nodes or of the database.
 const AWAY: Duration = Duration::from_secs(10);
-/// How long the journal is watched at rest.
+/// Time for which the journal of an idle cluster is watched for new entries.
 const REST: Duration = Duration::from_secs(20);
 
-/// Starts a node for each role at the same moment, each with a name, ports and a directory of its own, and waits until
-/// all serve.
+/// Starts one node per role at the same time, each with its own name, ports and directory, and waits until all are
+/// ready.
 async fn start(bed: &mut Bed, roles: &[&str]) -> Vec<usize> {
     let new: Vec<usize> = roles.iter().map(|role| bed.plan(role)).collect();
     for node in &new {
@@ -33,18 +34,19 @@ async fn start(bed: &mut Bed, roles: &[&str]) -> Vec<usize> {
     new
 }
 
-/// What that node says of the cluster.
+/// Returns the cluster status that the given node reports.
 async fn told(bed: &Bed, node: usize) -> Value {
     let told = bed.fleet.api(node).call(Method::GET, "/v1/cluster", None).await.expect("the cluster");
     serde_json::from_str(&told).expect("JSON")
 }
 
-/// Waits until the cluster goes on after a loss, under a greater lineage than that.
+/// Waits until the cluster has recovered from a data loss, with a lineage higher than `lineage`.
 async fn goes_on(bed: &Bed, node: usize, lineage: Option<u64>) {
-    until("the cluster goes on", PATIENCE, || async { told(bed, node).await["lineage"].as_u64() > lineage }).await;
+    until("the cluster has a new lineage", PATIENCE, || async { told(bed, node).await["lineage"].as_u64() > lineage })
+        .await;
 }
 
-/// The last entry of the journal.
+/// Returns the index of the last entry in the journal.
 fn last_entry(store: &Postgres, url: &str) -> u64 {
     store.sql(url, "SELECT max(at) FROM tenure_journal WHERE space = 0").parse().expect("an entry")
 }
@@ -64,7 +66,7 @@ async fn identical_processes_that_start_at_once_are_one_cluster() {
     bed.run_feeds(0..FEEDS).await;
     let flows = bed.flows().await;
     let counts = bed.counts(&flows);
-    figure(format!("three identical processes are the cluster {ids:?} after {ready:.1?}, with {counts:?} flows"));
+    figure(format!("three identical processes formed the cluster {ids:?} after {ready:.1?}, with {counts:?} flows"));
     let all = bed.all_feeds();
     bed.close(&all).await;
 }
@@ -81,7 +83,7 @@ async fn each_server_is_replaced_and_then_all_at_once_and_no_row_is_lost() {
         let since = Instant::now();
         bed.end(old, signal).await;
         bed.discard(old);
-        // A write, and everything runs.
+        // Check that writes work and that every flow runs.
         bed.run_feeds(written..written + MORE).await;
         written += MORE;
         let name = bed.fleet.name(old);
@@ -96,7 +98,7 @@ async fn each_server_is_replaced_and_then_all_at_once_and_no_row_is_lost() {
     start(&mut bed, &["all"]).await;
     bed.even().await;
     figure(format!(
-        "nobody for {AWAY:?}, then one: it runs all {written} flows {:.1?} after its start",
+        "no node for {AWAY:?}, then one node: it runs all {written} flows {:.1?} after starting",
         since.elapsed()
     ));
     bed.run_feeds(written..written + MORE).await;
@@ -126,7 +128,7 @@ async fn a_worker_knows_only_the_store_leaves_it_alone_and_finds_servers_at_othe
     }
     let new = start(&mut bed, &["server", "server"]).await;
     let served = since.elapsed();
-    // Only the worker can run them: it hears of the new servers, and is heard.
+    // Only the worker can run these flows, so this checks that it finds the new servers and reports to them.
     let more: Vec<Value> = (FEEDS..FEEDS + MORE).map(|feed| bed.document(feed)).collect();
     assert_eq!(bed.fleet.api(new[0]).apply(&more).await.expect("applied").failed, 0);
     bed.even().await;
@@ -137,7 +139,7 @@ async fn a_worker_knows_only_the_store_leaves_it_alone_and_finds_servers_at_othe
     let flows = bed.flows().await;
     assert_eq!(bed.of(&flows, worker).len(), FEEDS + MORE);
     assert_eq!(of(&bed)[0], 0);
-    assert_eq!(bed.left_since(ended), BTreeSet::new(), "the worker's session went on");
+    assert_eq!(bed.left_since(ended), BTreeSet::new(), "the worker kept its session");
     let all = bed.all_feeds();
     bed.close(&all).await;
 }
@@ -149,7 +151,7 @@ async fn at_rest_nothing_is_added_to_the_journal() {
     let mut bed = Bed::in_database(url.clone(), &[], &FeedPlan::new(feeds));
     start(&mut bed, &["all"; 3]).await;
     bed.run_feeds(0..feeds).await;
-    // What follows from the beginning comes to an end.
+    // Wait until the writes caused by start-up have finished.
     let mut calm = (last_entry(&store, &url), Instant::now());
     while calm.1.elapsed() < CALM {
         sleep(Duration::from_millis(100)).await;
@@ -160,7 +162,7 @@ async fn at_rest_nothing_is_added_to_the_journal() {
     }
     sleep(REST).await;
     let after = last_entry(&store, &url);
-    figure(format!("{feeds} flows at rest for {REST:?}: {} new entries after {}", after - calm.0, calm.0));
+    figure(format!("{feeds} unchanged flows for {REST:?}: {} new entries after entry {}", after - calm.0, calm.0));
     assert_eq!(after, calm.0);
     assert_eq!(bed.server.read_now(), feeds);
 }
@@ -205,7 +207,7 @@ async fn a_failover_that_forgets_moves_stops_and_new_flows_loses_no_row() {
     bed.close(&all).await;
 }
 
-/// Sessions last so long here that whoever waited for one would fail the test.
+/// The session TTL is so long here that the test times out if failover waits for a session to expire.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn feeds_of_a_killed_process_are_read_elsewhere_at_once() {
     let store = Postgres::start();
@@ -213,7 +215,7 @@ async fn feeds_of_a_killed_process_are_read_elsewhere_at_once() {
     let worker = start(&mut bed, &["all", "all", "all", "worker"]).await[3];
     bed.run_feeds(0..FEEDS).await;
     for what in ["the worker", "the coordinator"] {
-        // Every server has to have heard and reached a node before it can find it gone.
+        // A server can only detect a node's failure after it has exchanged messages with that node in both directions.
         sleep(CALM).await;
         let node = if what == "the worker" { worker } else { bed.pick(Part::Coordinator).await.0 };
         let flows = bed.flows().await;
@@ -248,7 +250,7 @@ async fn flows_go_on_while_the_database_is_away_and_the_status_says_that_it_is()
     let back = Instant::now();
     let more: Vec<Value> = (FEEDS..FEEDS + MORE).map(|feed| bed.document(feed)).collect();
     let api = bed.api();
-    until("a write is taken", PATIENCE, || async { api.apply(&more).await.is_ok_and(|more| more.failed == 0) }).await;
+    until("a write succeeds", PATIENCE, || async { api.apply(&more).await.is_ok_and(|more| more.failed == 0) }).await;
     let after = bed.even().await;
     figure(format!("without the database for {AWAY:?}; {:.1?} later new flows run, too", back.elapsed()));
     assert_eq!(bed.left_since(gone), BTreeSet::new(), "no feed lost its reader");
@@ -257,7 +259,7 @@ async fn flows_go_on_while_the_database_is_away_and_the_status_says_that_it_is()
     bed.close(&all).await;
 }
 
-/// What the program prints.
+/// Runs `tenure` with the given arguments and returns all its output.
 fn tenure(words: &[&str]) -> String {
     let output = Command::new(env!("CARGO_BIN_EXE_tenure")).args(words).output().expect("it runs");
     String::from_utf8([output.stdout, output.stderr].concat()).expect("text")
@@ -279,7 +281,7 @@ async fn who_may_not_make_the_table_is_told_what_makes_it() {
     figure(told);
 
     let schema = tenure(&["schema", "store", "postgres"]);
-    let rights = schema.lines().find_map(|line| line.strip_prefix("-- GRANT")).expect("the rights");
+    let rights = schema.lines().find_map(|line| line.strip_prefix("-- GRANT")).expect("the GRANT statement");
     store.sql(&url, &format!("{schema}GRANT{}", rights.replace("role", "guest")));
     bed.start(node).await;
 }
@@ -298,17 +300,19 @@ async fn a_database_that_was_emptied_is_a_cluster_again_and_its_sinks_know_the_r
         until("the flows are written back", PATIENCE, || is_written_back(&api)).await;
     }
     figure(format!("{:.1?} after its database was emptied the cluster serves again", since.elapsed()));
-    // Whether a flow runs is news, which its node has to get to the servers.
+    // A flow only shows as running once its node's status report reaches the servers, so this tests that path too.
     bed.even().await;
     let all = bed.all_feeds();
     bed.close(&all).await;
 }
 
 async fn is_written_back(api: &tenure_fleet::client::Api) -> bool {
-    api.call(Method::GET, "/v1/cluster", None).await.is_ok_and(|cluster| cluster.contains("written back"))
+    api.call(Method::GET, "/v1/cluster", None)
+        .await
+        .is_ok_and(|cluster| cluster.contains("the servers have since restored"))
 }
 
-/// A backup of another cluster was restored into the database, for instance.
+/// This happens, for example, when a backup of another cluster is restored into the database.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn servers_whose_database_is_another_clusters_hear_each_other_there() {
     let store = Postgres::start();
@@ -328,7 +332,7 @@ async fn servers_whose_database_is_another_clusters_hear_each_other_there() {
     store.sql(&url, &format!("TRUNCATE tenure_journal; INSERT INTO tenure_journal VALUES (0, 0, {tag}, '{body}')"));
     goes_on(&bed, nodes[0], before).await;
     until("the flows are written back", PATIENCE, || is_written_back(bed.fleet.api(nodes[0]))).await;
-    // Whether a flow runs is news, which its node has to get to the servers.
+    // A flow only shows as running once its node's status report reaches the servers, so this tests that path too.
     bed.even().await;
     let all = bed.all_feeds();
     bed.close(&all).await;

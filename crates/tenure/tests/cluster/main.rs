@@ -1,4 +1,4 @@
-//! Clusters of real processes with real servers and a browser. Part of `cargo xtask test`.
+//! Tests that run clusters of real processes, with real database servers and a browser. Part of `cargo xtask test`.
 
 #[path = "../support/mod.rs"]
 mod support;
@@ -19,6 +19,7 @@ mod hosts;
 mod http_source;
 mod inputs;
 mod journal;
+mod manual;
 mod power_loss;
 mod quorum_loss;
 mod released;

@@ -1,5 +1,5 @@
-//! All three nodes are killed at once, in the middle of writes to the API, and started again: every
-//! flow, desired state and position is as it was acknowledged.
+//! Kills all three nodes at once during API writes, and restarts them. Every acknowledged flow, desired state and
+//! position must survive.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,7 +19,7 @@ use crate::support::cluster::{self, Bed, figure, until};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_was_acknowledged_is_there_after_all_nodes_were_killed_at_once() {
     let feeds = 300;
-    // The last tenth of the feeds is applied while the power goes.
+    // The last tenth of the feeds is being applied when the nodes are killed.
     let early = feeds - feeds / 10;
     let mut bed = Bed::new(3, 0, &FeedPlan::new(feeds)).await;
     bed.run_feeds(0..early).await;
@@ -35,7 +35,7 @@ async fn what_was_acknowledged_is_there_after_all_nodes_were_killed_at_once() {
     }
     let (written, writes) = writer.stop();
     figure(format!("killed after {writes} acknowledged writes to {} further flows", written.len()));
-    assert!(writes > 0, "the power goes in the middle of writes");
+    assert!(writes > 0, "the nodes are killed during writes");
     for node in bed.fleet.all() {
         bed.fleet.start(node).expect("the process starts");
     }
@@ -56,17 +56,17 @@ async fn what_was_acknowledged_is_there_after_all_nodes_were_killed_at_once() {
         assert!(seq >= fences.get(&flow).copied().unwrap_or(0), "{flow}: its sequence went back to {seq}");
     }
     resume_suspended(&mut bed, &after).await;
-    // Everything that runs now has been applied; what was terminated stays behind.
+    // All flows that should run have now been applied. Terminated flows are left out of the final check.
     let flows = bed.even().await;
     let running: BTreeSet<String> =
         flows.values().filter(|flow| flow.desired == "run").map(|flow| flow.id.clone()).collect();
     bed.close(&running).await;
 }
 
-/// What the API acknowledged: the desired state and the generation, by flow.
+/// The desired state and generation that the API acknowledged, by flow ID.
 type Acknowledged = BTreeMap<String, (String, u64)>;
 
-/// Suspends some flows and terminates some, and gives everything that is acknowledged then.
+/// Suspends ten flows and terminates ten, and returns the acknowledged state of all flows.
 async fn stop_some(bed: &mut Bed) -> Acknowledged {
     let api = bed.api();
     for flow in 0..10 {
@@ -76,7 +76,7 @@ async fn stop_some(bed: &mut Bed) -> Acknowledged {
     bed.flows().await.into_values().map(|flow| (flow.id, (flow.desired, flow.generation))).collect()
 }
 
-/// The sequence of each flow in the sink.
+/// Returns the sequence number in each flow's fence row.
 async fn fences(bed: &Bed) -> BTreeMap<String, i64> {
     let sql = "SELECT flow, seq FROM tenure_flow_fence";
     let rows = bed.database().await.query(sql, &[]).await.expect("the fences");
@@ -87,7 +87,7 @@ async fn stopped_stay_stopped(bed: &Bed, acknowledged: &Acknowledged, rows: &BTr
     sleep(cluster::CALM).await;
     let now = bed.rows().await;
     for (id, _) in acknowledged.iter().filter(|(_, (desired, _))| desired != "run") {
-        assert_eq!(now.get(id), rows.get(id), "{id} was stopped and grew");
+        assert_eq!(now.get(id), rows.get(id), "{id} gained rows after it was stopped");
     }
 }
 
@@ -102,9 +102,9 @@ async fn resume_suspended(bed: &mut Bed, flows: &BTreeMap<String, FlowInfo>) {
     .await;
 }
 
-/// Writes flows one after the other until nobody answers any more.
+/// A background task that writes flows one after another until a request fails.
 struct Writer {
-    /// What is known to be written, and how many writes were acknowledged for it.
+    /// The acknowledged state of each flow, and the number of acknowledged writes.
     acknowledged: Arc<Mutex<(Acknowledged, usize)>>,
     task: JoinHandle<()>,
 }
@@ -114,7 +114,7 @@ impl Writer {
         let acknowledged = Arc::new(Mutex::new((Acknowledged::new(), 0)));
         let noted = acknowledged.clone();
         let task = tokio::spawn(async move {
-            // Again and again, each time with another label, so that every write changes something.
+            // Use a different label in each round, so that every write changes something.
             for round in 0.. {
                 for document in &documents {
                     let mut document = document.clone();

@@ -1,5 +1,5 @@
-//! Two of three servers are killed for a minute. The workers' feeds never pause and keep their
-//! tokens; the API says clearly that it cannot write; then all is as before.
+//! Kills two of three servers for up to a minute. The workers' flows keep running and keep their fencing tokens, the
+//! API reports clearly that it cannot write, and the cluster recovers when the servers return.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -34,12 +34,12 @@ async fn feeds_of_workers_flow_on_without_a_quorum_and_keep_their_tokens() {
         sleep(Duration::from_secs(5).min(outage)).await;
         let now = rows_of(&bed, &workers).await;
         let still: Vec<_> = workers.iter().filter(|flow| now.get(*flow) <= rows.get(*flow)).collect();
-        assert!(still.is_empty(), "{} feeds of workers stand still, such as {:?}", still.len(), still.first());
+        assert!(still.is_empty(), "{} feeds on workers made no progress, such as {:?}", still.len(), still.first());
         rows = now;
     }
     let paused: Vec<_> = bed.left_since(lost_at).intersection(&workers).cloned().collect();
     assert!(paused.is_empty(), "{} feeds of workers lost their reader, such as {:?}", paused.len(), paused.first());
-    figure(format!("{} feeds of two workers flowed through {outage:?} without a quorum", workers.len()));
+    figure(format!("{} feeds on two workers kept running for {outage:?} without a quorum", workers.len()));
     for node in [survivor, 3] {
         writes_are_refused(&bed, node).await;
     }
@@ -58,7 +58,7 @@ async fn feeds_of_workers_flow_on_without_a_quorum_and_keep_their_tokens() {
         panic!("the tokens of {} flows of workers have changed; {first} was at {history:?}", changed.len());
     }
     assert!(bed.left_since(lost_at).is_disjoint(&workers), "not even the return of the servers disturbed a worker");
-    bed.api().put(&bed.document(0)).await.expect("writes are taken again");
+    bed.api().put(&bed.document(0)).await.expect("writes succeed again");
     figure(format!("all feeds have a reader again; {}", bed.server.report().gaps_between(lost_at, bed.server.now())));
     let all = bed.all_feeds();
     bed.close(&all).await;
@@ -70,7 +70,7 @@ async fn rows_of(bed: &Bed, flows: &BTreeSet<String>) -> BTreeMap<String, i64> {
     rows
 }
 
-/// A write is answered with 503 and a problem document that says what happened to it.
+/// Asserts that a write fails with status 503 and a problem document that has a code and a title.
 async fn writes_are_refused(bed: &Bed, node: usize) {
     let mut document = bed.document(0);
     document["labels"] = serde_json::json!({ "changed": "yes" });

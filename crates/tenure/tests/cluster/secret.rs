@@ -1,5 +1,5 @@
-//! One secret that all nodes share: it comes to a cluster that had none, is changed, and keeps strangers out, while
-//! feeds are read.
+//! Tests the shared cluster secret while feeds are being read: adding it to a cluster that had none, rotating it, and
+//! rejecting nodes that do not have it.
 
 use std::{
     io::{Read, Write},
@@ -14,12 +14,12 @@ use tenure_fleet::feeds::FeedPlan;
 use crate::support::cluster::{Bed, PATIENCE, figure, until};
 
 const FEEDS: usize = 100;
-/// The longest time that a feed may have no reader.
+/// Maximum time that a feed may be without a reader.
 const GAP: Duration = Duration::from_secs(2);
 const OLD: &str = "0123456789abcdef0123456789abcdef";
 const NEW: &str = "fedcba9876543210fedcba9876543210";
 
-/// One node after the other ends in order and starts again, with other settings.
+/// Restarts the nodes gracefully, one at a time, with their arguments modified by `change`.
 async fn restart_each(bed: &mut Bed, change: impl Fn(&mut Vec<String>)) {
     for node in bed.fleet.awake() {
         bed.fleet.signal(node, Signal::TERM).expect("the signal is sent");
@@ -31,18 +31,18 @@ async fn restart_each(bed: &mut Bed, change: impl Fn(&mut Vec<String>)) {
     }
 }
 
-/// Every node has a file of its own with the secret, as it has on hosts.
+/// Returns the path of a node's secret file. Each node has its own, as it would on separate hosts.
 fn file_of(bed: &Bed, node: usize) -> PathBuf {
     bed.fleet.dir().join(format!("{}.secret", bed.fleet.name(node)))
 }
 
-/// The nodes learn a secret one after the other.
+/// Writes `secrets` to each node's secret file in turn, and waits for the node to reload it.
 async fn tell_each(bed: &mut Bed, secrets: &str) {
     let takes = secrets.split_whitespace().count();
     for node in bed.fleet.awake() {
         std::fs::write(file_of(bed, node), secrets).expect("the secret is written");
         let said =
-            |bed: &Bed| bed.fleet.plan_of(node).last_words(10_000).matches("the cluster's secret has changed").count();
+            |bed: &Bed| bed.fleet.plan_of(node).last_words(10_000).matches("reloaded the cluster secret").count();
         let before = said(bed);
         until("the node has seen its new secret", PATIENCE, || {
             let seen = said(bed) > before;
@@ -53,16 +53,18 @@ async fn tell_each(bed: &mut Bed, secrets: &str) {
     figure(format!("every node knows {takes} secrets"));
 }
 
-/// A member comes back with a former secret. It says why it is alone, and does not found another cluster beside the
-/// one that lives. Then it knows better.
+/// Restarts a member with an outdated secret. It must log why it cannot reach the others, and must refuse to bootstrap
+/// a second cluster beside the running one. Finally it rejoins with the current secret.
 async fn forgotten(bed: &mut Bed, node: usize) {
     bed.fleet.signal(node, Signal::TERM).expect("the signal is sent");
     let process = bed.fleet.process(node).expect("a process");
     process.end_within(PATIENCE).await.expect("its status").expect("it ends");
     std::fs::write(file_of(bed, node), OLD).expect("the secret is written");
     bed.fleet.start(node).expect("the process starts");
-    until("it says that its secret is another one", PATIENCE, || {
-        let said = bed.fleet.plan_of(node).last_words(20).contains("cannot be talked to: it has another secret");
+    until("the node logs that its secret differs", PATIENCE, || {
+        let said = bed.fleet.plan_of(node).last_words(20).lines().any(|line| {
+            line.contains("cannot connect to ") && line.contains(": the peer has a different cluster secret")
+        });
         async move { said }
     })
     .await;
@@ -78,14 +80,14 @@ async fn forgotten(bed: &mut Bed, node: usize) {
     bed.even().await;
 }
 
-/// A node with that secret, or none, asks to join. Gives what it says until it has said `word`.
+/// Starts a node that tries to join with the given secret, or without one, and waits until its log contains `expected`.
 async fn stranger(bed: &mut Bed, secret: Option<&str>, word: &str) {
     let node = bed.plan("all");
     if let Some(secret) = secret {
         bed.fleet.plan_mut(node).env.push(("TENURE_SECRET".to_owned(), secret.to_owned()));
     }
     bed.fleet.start(node).expect("the process starts");
-    until("the stranger is told why it is refused", PATIENCE, || {
+    until("the joining node logs why it is rejected", PATIENCE, || {
         let told = bed.fleet.plan_of(node).last_words(1_000).contains(word);
         async move { told }
     })
@@ -104,16 +106,16 @@ async fn a_plain_cluster_gets_a_secret_and_another_one_and_strangers_stay_outsid
         let file = file.display().to_string();
         bed.fleet.plan_mut(node).env.push(("TENURE_SECRET_FILE".to_owned(), file));
     }
-    // First each node understands both, then none speaks without it.
+    // First every node accepts both plain and TLS connections. Then every node requires TLS.
     restart_each(&mut bed, |extra| extra.push("--insecure".to_owned())).await;
     restart_each(&mut bed, |extra| extra.retain(|argument| argument != "--insecure")).await;
-    stranger(&mut bed, None, "it speaks TLS: its cluster has a secret").await;
-    stranger(&mut bed, Some(NEW), "it has another secret").await;
+    stranger(&mut bed, None, "the peer requires TLS: its cluster has a secret").await;
+    stranger(&mut bed, Some(NEW), "the peer has a different cluster secret").await;
     speaks_http(bed.fleet.plan_of(0).peer);
 
     tell_each(&mut bed, &format!("{NEW} {OLD}")).await;
     tell_each(&mut bed, NEW).await;
-    stranger(&mut bed, Some(OLD), "it has another secret").await;
+    stranger(&mut bed, Some(OLD), "the peer has a different cluster secret").await;
     forgotten(&mut bed, 0).await;
     let node = bed.plan("all");
     bed.fleet.plan_mut(node).env.push(("TENURE_SECRET".to_owned(), NEW.to_owned()));
@@ -121,16 +123,16 @@ async fn a_plain_cluster_gets_a_secret_and_another_one_and_strangers_stay_outsid
     bed.even().await;
 
     let gaps = bed.server.report().gaps_between(begins, bed.server.now());
-    figure(format!("from no secret to another one: {gaps}"));
+    figure(format!("adding and rotating the secret: {gaps}"));
     assert!(gaps.longest <= GAP, "{gaps}");
     let logs = bed.fleet.all().map(|node| bed.fleet.plan_of(node).last_words(100_000)).collect::<String>();
-    assert!(!logs.contains(OLD) && !logs.contains(NEW), "no log has a secret");
-    assert!(!holds(bed.fleet.dir(), NEW), "nor has a data directory");
+    assert!(!logs.contains(OLD) && !logs.contains(NEW), "a log contains a secret");
+    assert!(!holds(bed.fleet.dir(), NEW), "a data directory contains the secret");
     let all = bed.all_feeds();
     bed.close(&all).await;
 }
 
-/// Nothing but a refusal comes back.
+/// Sends an HTTP request to a peer port and asserts that nothing but a short rejection comes back.
 fn speaks_http(peer: std::net::SocketAddr) {
     let mut stream = TcpStream::connect(peer).expect("the port is open");
     stream.set_read_timeout(Some(PATIENCE)).expect("a deadline");
@@ -140,7 +142,7 @@ fn speaks_http(peer: std::net::SocketAddr) {
     assert!(answer.len() < 16, "{ended:?}: {}", String::from_utf8_lossy(&answer));
 }
 
-/// Whether a file of a node's data has these words.
+/// Whether any file under `dir`, other than the secret files, contains `text`.
 fn holds(dir: &Path, words: &str) -> bool {
     let entries = std::fs::read_dir(dir).expect("the directory is read");
     let mut paths = entries.map(|entry| entry.expect("an entry").path());

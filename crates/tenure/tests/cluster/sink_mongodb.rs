@@ -1,4 +1,4 @@
-//! Feeds into a real MongoDB, as a person runs and checks them.
+//! Tests flows into a real MongoDB server, applied and verified through the CLI.
 
 use std::thread;
 
@@ -22,7 +22,7 @@ use crate::support::{
     person::{says, write},
 };
 
-/// Applies a flow for each feed, whose records are the documents.
+/// Applies one flow per feed, which stores each record as a MongoDB document.
 fn apply(bed: &mut Bed, server: &MongoDb) {
     let url = write(bed, "url", format!("{}/feeds", server.url()));
     let flow = |feed| {
@@ -42,20 +42,20 @@ async fn feeds_outlive_a_killed_node_and_verify_finds_what_somebody_does_to_them
     bed.even().await;
     let trades = Client::with_uri_str(server.url()).await.unwrap().database("feeds").collection::<Document>("trades");
     let count = async |filter| trades.count_documents(filter).await.unwrap();
-    until("each has ten", PATIENCE, async || count(doc! { "seq": 10 }).await == 6).await;
+    until("every feed has stored ten records", PATIENCE, async || count(doc! { "seq": 10 }).await == 6).await;
     bed.kill(1);
     bed.even().await;
     let verify = "verify -f flows.json --sequence seq --per feed";
-    says(bed, &format!("{verify} --cluster"), 0, "nothing wrong");
-    says(bed, "verify --url-file url --watch 2s", 0, "nothing wrong");
+    says(bed, &format!("{verify} --cluster"), 0, "no violations");
+    says(bed, "verify --url-file url --watch 2s", 0, "no violations");
     bed.server.stop_production();
     let sent: u64 = bed.server.produced().values().sum();
     until("all is stored", PATIENCE, async || count(doc! {}).await == sent).await;
-    says(bed, verify, 0, &format!("{sent} rows: nothing wrong\n"));
+    says(bed, verify, 0, &format!("{sent} rows: no violations\n"));
     figure(format!("sent {sent}, stored {sent}"));
 
     says(bed, "verify -f flows.json --sequence number --per feed", 3, "has a field number");
-    says(bed, "verify -f flows.json --install-audit", 1, "needs triggers");
+    says(bed, "verify -f flows.json --install-audit", 1, "requires triggers");
     trades.update_one(doc! { "seq": 4 }, doc! { "$set": { "seq": 7 } }).await.unwrap();
     says(bed, verify, 1, "1 violation and 1 note");
 }
@@ -65,7 +65,7 @@ async fn a_standalone_server_is_refused_with_the_remedy() {
     let server = MongoDb::start(&[]);
     let bed = &mut Bed::new(1, 0, &FeedPlan::new(1)).await;
     apply(bed, &server);
-    says(bed, "explain flows.json", 0, "it needs transactions");
+    says(bed, "explain flows.json", 0, "this sink requires transactions");
     let (api, id) = (bed.api(), bed.server.name(0).to_owned());
     let is_refused = |flow: Value| flow["reason"]["code"] == "sink_refuses";
     until("it is refused", PATIENCE, async || api.flow(&id).await.is_ok_and(is_refused)).await;
@@ -75,7 +75,7 @@ async fn a_standalone_server_is_refused_with_the_remedy() {
 
 /// Shuts down the driver's runtime while commands on other runtimes are at each step of getting a connection.
 fn cause_the_drivers_panics() {
-    // Its tasks only run during `block_on`.
+    // This runtime's tasks only run during `block_on`.
     let driver = runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let server = driver.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
     // The driver does not monitor a load balancer, so the first connection is a command's.

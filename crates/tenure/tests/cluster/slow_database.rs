@@ -1,5 +1,5 @@
-//! A database that takes fewer rows than the feed brings: it is given no more than it takes in good time, rows
-//! land all the while, and the flow says what it waits for.
+//! Tests a database that is slower than the feed. The flow sends only as much as the database can write promptly, rows
+//! are stored steadily, and the flow reports that the sink is slow.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use crate::support::cluster::{Bed, PATIENCE, figure, until};
 
-/// Nobody should see the table stand still for longer.
+/// Maximum time that may pass without a new row in the table.
 const STILL_MAX: Duration = Duration::from_secs(10);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -44,11 +44,11 @@ async fn a_slow_database_is_filled_steadily_and_the_flow_says_that_it_is_slow() 
     }
     let rate = (rows - first) as f64 / start.elapsed().as_secs_f64();
     figure(format!(
-        "{} rows at {rate:.0} a second; the table never stood still for more than {still:.1?}",
+        "{} rows at {rate:.0} per second; the longest time without a new row was {still:.1?}",
         rows - first
     ));
     let (api, name) = (bed.api(), bed.server.name(0).to_owned());
-    until("the flow says that the database is slow", PATIENCE, || async {
+    until("the flow reports that the database is slow", PATIENCE, || async {
         api.flow(&name).await.is_ok_and(|flow| flow["reason"]["code"] == "sink_slow")
     })
     .await;

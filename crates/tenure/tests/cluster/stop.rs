@@ -1,5 +1,5 @@
-//! Suspend and terminate, asked of a node that is not the holder: once the answer is 200, no row of
-//! the flow enters the sink any more, even if its holder was frozen and wakes up later.
+//! Tests suspend and terminate requests sent to a node other than the holder. Once the request returns 200, the flow
+//! writes no more rows to the sink, even if its holder was frozen and wakes up later.
 
 use std::{
     collections::BTreeMap,
@@ -17,9 +17,9 @@ use tokio::time::sleep;
 
 use crate::support::cluster::{Bed, CALM, PATIENCE, figure, until};
 
-/// A database that is not there.
+/// The URL of an unreachable database.
 const NOWHERE: &str = "postgres://nobody@127.0.0.1:1/nothing";
-/// How long the sink is watched after the answer: far longer than anything could be under way.
+/// Time for which the sink is watched after the response. It is far longer than any write could remain in flight.
 const WATCHED: Duration = Duration::from_secs(8);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -35,7 +35,7 @@ async fn after_a_200_no_byte_of_the_flow_enters_the_sink() {
         }
     }
     never_grow(&bed, &stopped).await;
-    figure(format!("{} flows stopped through another node; none grew after its answer", stopped.len()));
+    figure(format!("{} flows stopped through another node; none wrote a row after the response", stopped.len()));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -52,12 +52,15 @@ async fn after_a_200_a_frozen_holder_that_wakes_up_writes_nothing() {
         for (count, flow) in held.iter().enumerate() {
             let (verb, state) = if count % 2 == 0 { ("suspend", "suspended") } else { ("terminate", "terminated") };
             let took = stop(&mut bed, flow, verb, state, &mut stopped).await;
-            figure(format!("{verb} with a frozen holder answered after {took:.1?}"));
+            figure(format!("{verb} with a frozen holder returned after {took:.1?}"));
         }
         bed.fleet.thaw(node).expect("the process goes on");
         never_grow(&bed, &stopped).await;
     }
-    figure(format!("{} flows stopped under frozen holders; none grew after its answer", stopped.len()));
+    figure(format!(
+        "{} flows stopped while their holders were frozen; none wrote a row after the response",
+        stopped.len()
+    ));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -78,7 +81,8 @@ async fn after_a_200_a_frozen_holder_writes_nothing_to_a_sink_that_its_flow_has_
     let elsewhere = bed.fleet.dir().join("elsewhere.url");
     std::fs::write(&elsewhere, bed.postgres.database()).expect("the secret is written");
     let moved: Vec<Value> = held.iter().map(|flow| document_into(&bed, flow, &elsewhere)).collect();
-    // The frozen node may have led the store: until another does, nobody knows what became of a call.
+    // The frozen node may have been the Raft leader. Until a new one is elected, the outcome of a request is unknown,
+    // so retry.
     let api = bed.api();
     until("the sinks are changed", PATIENCE, || async {
         api.apply(&moved).await.is_ok_and(|applied| applied.failed == 0)
@@ -90,10 +94,13 @@ async fn after_a_200_a_frozen_holder_writes_nothing_to_a_sink_that_its_flow_has_
     }
     bed.fleet.thaw(holder).expect("the process goes on");
     never_grow(&bed, &stopped).await;
-    figure(format!("{} flows changed their sink and stopped under a frozen holder; none grew", stopped.len()));
+    figure(format!(
+        "{} flows changed their sink and stopped while their holder was frozen; none wrote another row",
+        stopped.len()
+    ));
 }
 
-/// The flow's document with another database, by a secret in a file.
+/// Returns the flow's document with its sink changed to the database whose URL is in the file `secret`.
 fn document_into(bed: &Bed, flow: &FlowInfo, secret: &Path) -> Value {
     let feed = bed.server.names().position(|name| name == flow.id).expect("its feed");
     let mut document = bed.document(feed);
@@ -101,8 +108,8 @@ fn document_into(bed: &Bed, flow: &FlowInfo, secret: &Path) -> Value {
     document
 }
 
-/// A mistake in a sink's address is mended, and nobody has to ask there when the flow stops: neither the
-/// holder that saw it mended, nor whoever takes over from it.
+/// After a wrong sink address has been fixed, stopping the flow must not require reaching the wrong address. This holds
+/// for the holder that saw the change and for any node that takes over from it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_flow_whose_sink_was_wrong_at_first_is_stopped_like_any_other() {
     let mut bed = Bed::new(3, 0, &FeedPlan::new(2)).await;
@@ -114,11 +121,11 @@ async fn a_flow_whose_sink_was_wrong_at_first_is_stopped_like_any_other() {
         document["sink"]["postgres"]["url"] = json!({ "file": nowhere });
         api.put(&document).await.expect("the flow is applied");
         waits_for_its_sink(&api, bed.server.name(feed)).await;
-        api.put(&bed.document(feed)).await.expect("the document is mended");
+        api.put(&bed.document(feed)).await.expect("the document is fixed");
     }
     bed.even().await;
     is_stopped(&mut bed, 0).await;
-    // What the holder knows it writes down at its leisure.
+    // The holder records in the background that the old sink no longer needs fencing, so give it time.
     sleep(CALM).await;
     let flow = bed.flows().await.remove(bed.server.name(1)).expect("the flow");
     let holder = flow.node.as_deref().and_then(|name| bed.fleet.number(name)).expect("a holder");
@@ -134,8 +141,7 @@ async fn is_stopped(bed: &mut Bed, feed: usize) {
     figure(format!("a flow that had a wrong sink at first was suspended after {:.1?}", start.elapsed()));
 }
 
-/// A sink that nobody can reach, and a document with a mistake in its address is one, must not hold a
-/// flow for ever.
+/// An unreachable sink, such as one with a mistyped address, must not make a flow impossible to stop.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_flow_whose_sink_does_not_answer_is_stopped_by_force_and_only_by_force() {
     let mut bed = Bed::new(1, 0, &FeedPlan::new(1)).await;
@@ -148,7 +154,7 @@ async fn a_flow_whose_sink_does_not_answer_is_stopped_by_force_and_only_by_force
     let id = bed.server.name(0).to_owned();
     waits_for_its_sink(&api, &id).await;
 
-    let pending = api.tell(&id, "suspend").await.expect_err("its sink does not answer");
+    let pending = api.tell(&id, "suspend").await.expect_err("the sink is unreachable");
     assert_eq!((pending.status(), pending.code().as_deref()), (Some(504), Some("stop_pending")), "{pending}");
     assert!(pending.to_string().contains("--force"), "{pending}");
     let said = api.flow(&id).await.expect("the flow");
@@ -162,12 +168,12 @@ async fn a_flow_whose_sink_does_not_answer_is_stopped_by_force_and_only_by_force
     let said = api.flow(&id).await.expect("the flow");
     assert_eq!(said["reason"]["code"], "forced", "{said}");
 
-    api.call(Method::DELETE, &format!("/v1/flows/{id}?force=true"), None).await.expect("it is forgotten");
+    api.call(Method::DELETE, &format!("/v1/flows/{id}?force=true"), None).await.expect("the flow is deleted");
     assert_eq!(api.flow(&id).await.expect_err("it is gone").status(), Some(404));
 }
 
 async fn waits_for_its_sink(api: &Api, id: &str) {
-    until("the flow says why it waits", PATIENCE, || async {
+    until("the flow reports that its sink is unreachable", PATIENCE, || async {
         api.flow(id).await.is_ok_and(|flow| flow["reason"]["code"] == "sink_unreachable")
     })
     .await;
@@ -177,7 +183,8 @@ async fn running(bed: &mut Bed) -> Vec<FlowInfo> {
     bed.flows().await.into_values().filter(|flow| flow.desired == "run" && flow.state == "running").collect()
 }
 
-/// Stops a flow through a node that does not hold it, and notes how many rows it has then.
+/// Stops a flow through a node that is not its holder, records its row count in `stopped`, and returns how long the
+/// request took.
 async fn stop(
     bed: &mut Bed,
     flow: &FlowInfo,
@@ -201,7 +208,7 @@ async fn never_grow(bed: &Bed, stopped: &BTreeMap<String, i64>) {
     while start.elapsed() < WATCHED {
         let mut rows = bed.rows().await;
         rows.retain(|flow, _| stopped.contains_key(flow));
-        assert_eq!(&rows, stopped, "a stopped flow grew");
+        assert_eq!(&rows, stopped, "a stopped flow wrote more rows");
         sleep(Duration::from_millis(100)).await;
     }
 }

@@ -1,5 +1,5 @@
-//! `tenure verify` against real sinks that the product's own writers filled: a healthy one passes,
-//! and each kind of damage is found and named.
+//! Runs `tenure verify` against real sinks that were filled by Tenure's own writers. A healthy sink must pass, and each
+//! kind of damage must be detected and named.
 
 use std::time::{Duration, Instant};
 
@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::verify_bed::{self, Bed, check, each, held, said};
 
-/// Every violation that a check tells, as (flow, code).
+/// Returns every violation in a report, as (flow, code) pairs.
 fn violations(report: &Value) -> Vec<(String, String)> {
     let sinks = report["sinks"].as_array().or_else(|| report.as_array()).expect("sinks");
     let all = sinks.iter().flat_map(|sink| sink["findings"].as_array().expect("findings"));
@@ -21,10 +21,10 @@ fn pairs(expected: &[(&str, &str)]) -> Vec<(String, String)> {
 
 const ROWS: [&str; 4] = ["--sequence", "n", "--per", "feed"];
 
-/// What it is, the SQL that does it, and the flows and codes of what is found.
+/// A kind of damage: its description, the SQL that causes it, and the expected (flow, code) violations.
 type Damage = (&'static str, &'static str, &'static [(&'static str, &'static str)]);
 
-/// Healthy: flow `a` has changed hands, `b` has one record kept aside, `c` has a fence row only.
+/// Fills a healthy sink. Flow `a` has changed holders, `b` has one rejected record, and `c` has only a fence row.
 async fn healthy(bed: &dyn Bed) {
     let a = held(bed, "a", 1).await;
     a.write(1, 1..=40).await;
@@ -116,13 +116,13 @@ async fn people_get_a_table_and_a_line_per_finding() {
         healthy(bed).await;
         let words = [&["-f", documents.path().to_str().unwrap()][..], &ROWS].concat();
         let (code, told) = said(&words);
-        assert!(code == 0 && told.contains("3 fence rows, 64 rows: nothing wrong, 1 note"), "{told}");
+        assert!(code == 0 && told.contains("3 fence rows, 64 rows: no violations, 1 note"), "{told}");
         bed.run("DELETE FROM t WHERE feed = 'a' AND n BETWEEN 7 AND 9");
         let (code, told) = said(&words);
-        let line = "violation: a: t.n: missing: 7..9 (3 numbers); ask the feed";
+        let line = "violation: a: t.n: missing: 7..9 (3 numbers); check with the feed's provider";
         assert!(code == 1 && told.lines().any(|said| said.starts_with(line)), "{told}");
         let row: Vec<&str> = told.lines().find(|l| l.starts_with("a ")).unwrap().split_whitespace().collect();
-        assert_eq!(row[..4], ["a", "7.2.0", "3", "60"], "the flow that it is about comes first: {told}");
+        assert_eq!(row[..4], ["a", "7.2.0", "3", "60"], "the flow with the violation is listed first: {told}");
     }
 }
 
@@ -135,7 +135,7 @@ async fn the_fence_alone_tells_of_rows_past_it_when_positions_rise() {
         a.write(1, 1..=5).await;
         bed.run("DELETE FROM t WHERE n = 2");
         let words = ["-f", documents.path().to_str().unwrap()];
-        assert_eq!(check(&words).0, 0, "nobody said that numbers count up by one");
+        assert_eq!(check(&words).0, 0, "gaps are allowed without --sequence");
         bed.run("INSERT INTO t (feed, n) VALUES ('a', 9)");
         let (code, report) = check(&words);
         assert_eq!((code, violations(&report)), (1, pairs(&[("a", "past_the_fence")])), "{report:#}");
@@ -154,7 +154,11 @@ async fn numbers_may_be_texts() {
         let (code, report) = check(&words);
         assert_eq!((code, violations(&report)), (0, vec![]), "{report:#}");
         let line = &report["sinks"][0]["flows"][0];
-        assert_eq!((line["first"].as_i64(), line["last"].as_i64()), (Some(8), Some(11)), "by value, not by letters");
+        assert_eq!(
+            (line["first"].as_i64(), line["last"].as_i64()),
+            (Some(8), Some(11)),
+            "ordered numerically, not as text"
+        );
         bed.run("DELETE FROM t WHERE n = '9'; INSERT INTO t VALUES ('a', 'nine')");
         let (_, report) = check(&words);
         assert_eq!(violations(&report), pairs(&[("a", "unnumbered"), ("a", "hole")]), "{report:#}");
@@ -251,7 +255,7 @@ async fn in_postgresql_a_trail_finds_rows_that_came_without_a_fence() {
     assert_eq!(with(&["--install-audit", "--apply"]).0, 0);
     a.write(2, 6..=9).await;
     let (code, report) = with(&["--audit"]);
-    assert_eq!((code, violations(&report)), (0, vec![]), "what was there before is not accused: {report:#}");
+    assert_eq!((code, violations(&report)), (0, vec![]), "rows from before the audit are not reported: {report:#}");
     bed.run("INSERT INTO t (feed, n) VALUES ('a', 3)");
     let (code, report) = with(&["--audit"]);
     assert_eq!((code, violations(&report)), (1, pairs(&[("-", "stray_row")])), "{report:#}");
@@ -324,9 +328,9 @@ fn a_watch_says_what_it_does_not_look_at() {
         let watch = |words: &[&str]| said(&[&bed.address()[..], &["--watch", "10ms"], words].concat());
         let (code, told) = watch(&["--table", "t"]);
         assert!(code == 0 && told.contains("no flow has ever claimed this sink"), "{told}");
-        assert!(told.contains("nothing wrong, 1 note"), "once, and not with every look: {told}");
+        assert!(told.contains("no violations, 1 note"), "the note is printed once, not on every poll: {told}");
         assert_eq!(watch(&["--table", "nosuch"]).0, 3);
-        assert_eq!(watch(&["--table", "t", "--sequence", "n"]).0, 2, "it looks at no rows");
+        assert_eq!(watch(&["--table", "t", "--sequence", "n"]).0, 2, "--watch does not read rows");
         assert_eq!(watch(&["--table", "t", "--per", "n"]).0, 2);
     }
 }
@@ -357,7 +361,7 @@ async fn a_check_writes_nothing_and_waits_for_nobody() {
     stranger.batch_execute("ROLLBACK; BEGIN; LOCK TABLE tenure_flow_fence IN ACCESS EXCLUSIVE MODE").await.unwrap();
     let start = Instant::now();
     let (code, _) = check(&["-f", documents.path().to_str().unwrap()]);
-    assert_eq!(code, 1, "not for long");
+    assert_eq!(code, 1, "the check gives up on a locked table");
     assert!(start.elapsed() < Duration::from_secs(20));
 }
 
@@ -370,7 +374,7 @@ async fn what_is_not_there_is_exit_code_3_and_who_does_not_answer_5() {
         assert_eq!(check(&[&bed.address()[..], &absent].concat()).0, 3);
         let mistyped = ["--table", "trads", "--sequence", "n"];
         assert_eq!(check(&[&bed.address()[..], &mistyped].concat()).0, 3, "no such table");
-        assert_eq!(check(&[&bed.address()[..], &["--sequence", "n"]].concat()).0, 2, "of which table?");
+        assert_eq!(check(&[&bed.address()[..], &["--sequence", "n"]].concat()).0, 2, "--sequence requires --table");
     }
     assert_eq!(check(&["--sqlite", "/no/such/feeds.db"]).0, 3);
     assert_eq!(check(&["--url-env", "TENURE_TEST_NOT_SET"]).0, 3);

@@ -1,4 +1,4 @@
-//! Sinks to check: real files and a real server, filled through the product's own writers.
+//! Sinks for the `tenure verify` tests: real SQLite files and a real PostgreSQL server, filled by Tenure's own writers.
 
 use std::{
     io::{self, BufRead, BufReader, Write},
@@ -26,27 +26,28 @@ use tenure_core::{
 };
 use tenure_testbed::{pooler::PgBouncer, server::Postgres};
 
-/// A sink with a table `t` of the columns `feed` and `n`.
+/// A test sink with a table `t` that has the columns `feed` and `n`.
 pub(crate) trait Bed {
-    /// The sink of a flow's document.
+    /// Returns the `sink` section of a flow document that writes to this sink.
     fn sink(&self) -> Value;
-    /// How it is named without documents.
+    /// Returns the arguments that identify this sink to `tenure verify` without flow documents.
     fn address(&self) -> Vec<&str>;
-    /// What somebody does to it by hand.
+    /// Runs SQL directly against the sink, as an operator would.
     fn run(&self, sql: &str);
-    /// SQL that brings a flow's fence row back to what it is now.
+    /// Returns SQL that restores a flow's fence row to its current contents.
     fn fence_of(&self, flow: &str) -> String;
-    /// SQL that keeps the trail from seeing more.
+    /// Returns SQL that disables the audit trigger, so that the audit trail misses further changes.
     fn audit_off(&self) -> &'static str;
 
-    /// Documents of flows whose positions rise, and whose feeds go on from there.
+    /// Writes a file of documents for flows that use this sink, have increasing positions and resume from the stored
+    /// position.
     fn documents(&self, flows: &[&str]) -> NamedTempFile {
         let all: Vec<(&str, Value)> = flows.iter().map(|flow| (*flow, self.sink())).collect();
         documents_of(&all)
     }
 }
 
-/// Documents of flows, each with its sink.
+/// Writes a file with a document for each (flow ID, sink) pair.
 pub(crate) fn documents_of(flows: &[(&str, Value)]) -> NamedTempFile {
     let mut file = NamedTempFile::with_suffix(".ndjson").unwrap();
     for (flow, sink) in flows {
@@ -62,13 +63,13 @@ fn document(flow: &str, sink: &Value) -> Value {
     })
 }
 
-/// An empty sink of each kind.
+/// Returns an empty sink of each kind.
 pub(crate) fn each() -> impl Iterator<Item = Box<dyn Bed>> {
     let make: [fn() -> Box<dyn Bed>; 2] = [|| Box::new(Db::new()), || Box::new(File::new())];
     make.into_iter().map(|make| make())
 }
 
-/// A database of one server that all tests of this process share.
+/// A PostgreSQL database on a server that all tests in this process share.
 pub(crate) struct Db {
     url: String,
     secret: NamedTempFile,
@@ -90,14 +91,14 @@ impl Db {
         Db { url, secret }
     }
 
-    /// The same database behind a pooler with one connection, which all of its clients share.
+    /// Returns the same database behind a pooler whose clients all share one server connection.
     pub(crate) fn pooled(&self) -> (PgBouncer, Db) {
         let pooler = PgBouncer::start(server(), 1);
         let url = pooler.url(&self.url);
         (pooler, Db::at(url))
     }
 
-    /// What a stranger is told.
+    /// Runs SQL as an unrelated client and returns the output.
     pub(crate) fn ask(&self, sql: &str) -> String {
         server().sql(&self.url, sql)
     }
@@ -145,7 +146,7 @@ impl Bed for Db {
 
 /// An SQLite file.
 pub(crate) struct File {
-    // Dropped with the test.
+    // Held so that the directory is only deleted when the test ends.
     _dir: tempfile::TempDir,
     path: String,
 }
@@ -192,16 +193,16 @@ impl Bed for File {
     }
 }
 
-/// A holder's hand on a flow.
+/// A claimed flow, through which a test writes to the sink as the flow's holder.
 pub(crate) struct Held {
     flow: String,
     grant: Grant,
     sink: Arc<dyn FlowSink>,
-    // The hub lives as long as somebody holds a handle, the rack as long as the test.
+    // Keeps the sink registry alive for the whole test. The connection hub itself lives as long as any handle to it.
     _sinks: Sinks,
 }
 
-/// Claims a flow for the holder of that epoch.
+/// Claims a flow's fence as the holder with the given epoch.
 pub(crate) async fn held(bed: &dyn Bed, flow: &str, epoch: u64) -> Held {
     let sinks =
         Sinks::new(&format!("tenure/test-{flow}/{epoch}"), Arc::new(TokioWorld::on(tokio::runtime::Handle::current())));
@@ -220,12 +221,12 @@ pub(crate) async fn held(bed: &dyn Bed, flow: &str, epoch: u64) -> Held {
 }
 
 impl Held {
-    /// Stores records with those numbers as one batch.
+    /// Stores the records with the given numbers as one batch.
     pub(crate) async fn write(&self, seq: u64, numbers: RangeInclusive<i64>) {
         self.store(seq, numbers, None).await;
     }
 
-    /// The same; one of them is kept aside instead.
+    /// Like `write`, but stores record `refused` as a rejected record.
     pub(crate) async fn write_with_one_refused(&self, seq: u64, numbers: RangeInclusive<i64>, refused: i64) {
         self.store(seq, numbers, Some(refused)).await;
     }
@@ -253,20 +254,20 @@ fn verify(words: &[&str]) -> Command {
     command
 }
 
-/// Runs `tenure verify`; gives its exit code and what it told as JSON.
+/// Runs `tenure verify` and returns its exit code and JSON output.
 pub(crate) fn check(words: &[&str]) -> (i32, Value) {
     let Output { status, stdout, stderr } = verify(words).args(["--output", "json"]).output().unwrap();
     let told = serde_json::from_slice(&stdout).unwrap_or_else(|_| json!(String::from_utf8_lossy(&stderr)));
     (status.code().unwrap(), told)
 }
 
-/// Runs `tenure verify`; gives its exit code and what people read.
+/// Runs `tenure verify` and returns its exit code and human-readable output.
 pub(crate) fn said(words: &[&str]) -> (i32, String) {
     let Output { status, stdout, stderr } = verify(words).output().unwrap();
     (status.code().unwrap(), String::from_utf8([stdout, stderr].concat()).unwrap())
 }
 
-/// A `tenure verify --watch` that runs; ended with the test.
+/// A running `tenure verify --watch` process, which is killed when dropped.
 pub(crate) struct Watch {
     child: Child,
     lines: BufReader<ChildStdout>,
@@ -280,14 +281,14 @@ impl Watch {
         Watch { child, lines }
     }
 
-    /// The next look.
+    /// Returns the result of the next poll.
     pub(crate) fn next(&mut self) -> Value {
         let mut line = String::new();
         self.lines.read_line(&mut line).unwrap();
         serde_json::from_str(&line).unwrap_or_else(|error| panic!("{error}: {line:?}"))
     }
 
-    /// The first look from now on that is so.
+    /// Returns the result of the first poll from now on that satisfies `predicate`.
     pub(crate) fn until(&mut self, is: impl Fn(&Value) -> bool) -> Value {
         let start = Instant::now();
         loop {
@@ -295,11 +296,14 @@ impl Watch {
             if is(&look) {
                 return look;
             }
-            assert!(start.elapsed() < Duration::from_secs(30), "this is not what is waited for: {look:#}");
+            assert!(
+                start.elapsed() < Duration::from_secs(30),
+                "timed out waiting for a matching poll; the last one was: {look:#}"
+            );
         }
     }
 
-    /// Ends it as people do; gives its exit code.
+    /// Stops the process with SIGINT, as Ctrl-C does, and returns its exit code.
     pub(crate) fn end(mut self) -> i32 {
         let sent = Command::new("kill").args(["-INT", &self.child.id().to_string()]).status().unwrap();
         assert!(sent.success());
@@ -315,7 +319,7 @@ impl Drop for Watch {
     }
 }
 
-/// A file with the address of a server that is not there.
+/// Returns a file that holds the URL of an unreachable PostgreSQL server.
 pub(crate) fn nobody() -> NamedTempFile {
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let mut file = NamedTempFile::new().unwrap();

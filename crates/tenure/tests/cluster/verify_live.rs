@@ -1,5 +1,5 @@
-//! `tenure verify` beside a cluster that runs: while flows move and a node dies, it accuses nobody;
-//! when somebody meddles, it finds out.
+//! Runs `tenure verify` against a running cluster. It must report no violations while flows move and a node dies, and
+//! must detect tampering with the database.
 
 use std::{
     io::Write,
@@ -12,7 +12,7 @@ use tenure_fleet::{documents::TABLE, feeds::FeedPlan};
 
 use crate::support::cluster::{self, Bed, figure};
 
-/// Documents of all feeds in a file, and the variable that they name.
+/// A file with the flow documents for all feeds, and the value of the `PG_URL` variable that they refer to.
 struct Verify {
     documents: tempfile::NamedTempFile,
     url: String,
@@ -34,7 +34,7 @@ impl Verify {
         command
     }
 
-    /// Exit code and what was told.
+    /// Runs `tenure verify` and returns its exit code and JSON output.
     fn run(&self, words: &[&str]) -> (i32, Value) {
         let out = self.command(words).args(["--output", "json"]).output().expect("it runs");
         let told = serde_json::from_slice(&out.stdout);
@@ -83,8 +83,12 @@ async fn a_cluster_that_moves_flows_and_loses_a_node_is_accused_of_nothing() {
     let trail = verify.good(&["--audit"]);
     let number = |name: &str| trail[0][name].as_u64().expect("a number");
     assert!(number("claims") >= (feeds / 3) as u64 && number("batches") > 0, "{trail:#}");
-    figure(format!("{looks} checks while a node was dead, {} looks of a watch: nothing wrong", told["looks"]));
-    figure(format!("{} changes in the trail, {} of them claims: nothing wrong", number("changes"), number("claims")));
+    figure(format!("{looks} checks while a node was dead, {} polls by --watch: no violations", told["looks"]));
+    figure(format!(
+        "{} changes in the audit trail, {} of them claims: no violations",
+        number("changes"),
+        number("claims")
+    ));
     let all = bed.all_feeds();
     bed.close(&all).await;
     let whole = verify.good(&rows);
@@ -92,8 +96,8 @@ async fn a_cluster_that_moves_flows_and_loses_a_node_is_accused_of_nothing() {
     meddled(&bed, &verify, &server).await;
 }
 
-/// What somebody does to the database of a living cluster is found: by the rows, by the cluster's
-/// word, and by the trail.
+/// Damages the database of the running cluster, and asserts that the sequence check, the comparison with the cluster
+/// and the audit trail each detect it.
 async fn meddled(bed: &Bed, verify: &Verify, server: &str) {
     let meddle =
         format!("DELETE FROM {TABLE} WHERE seq = 3; UPDATE tenure_flow_fence SET epoch = epoch + 7, seq = seq - 1");

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Runs in a network and a mount namespace of its own. Three hosts on one bridge, each with its own name and address, and
-# nodes that are all started with the same variables. $NODE is the program. Each line that it prints is judged by the test.
+# Runs in its own network and mount namespaces. Creates three hosts on one bridge, each with its own name and address,
+# and starts a node on each with the same environment variables. $NODE is the path of the tenure binary. The test checks
+# each line of output.
 set -euo pipefail
 cd "$(mktemp -d)"
 trap 'kill -KILL $(jobs -p) 2>/dev/null || true; wait; rm -rf "$PWD"' EXIT
@@ -8,7 +9,7 @@ ip link add bridge type bridge
 ip address add 10.9.1.254/24 dev bridge
 ip link set bridge up
 ip link set lo up
-# The service's name leads to all three.
+# The name "servers" resolves to all three hosts.
 { echo 127.0.0.1 localhost; for n in 1 2 3; do echo "10.9.1.$n servers host$n"; done; } > hosts
 mount --bind hosts /etc/hosts
 
@@ -34,5 +35,5 @@ echo "two: $(on 1 "$NODE" cluster status 2>&1 | grep -o 'not in a cluster yet')"
 start 3
 for n in 1 2 3; do
     until on $n "$NODE" cluster status > status 2> /dev/null && [ "$(grep -o 'host[123]' <(grep ^voters status) | wc -l)" = 3 ]; do sleep 0.1; done
-    echo "cluster of host$n: $(grep '^cluster id' status | xargs)"
+    echo "cluster of host$n: $(grep '^cluster ID' status | xargs)"
 done

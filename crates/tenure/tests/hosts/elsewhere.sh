@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Runs in a network of its own, in which 10.9.0.1 is an address that other machines could reach. $NODE is the program.
-# Each line that it prints is judged by the test.
+# Runs in its own network namespace, where 10.9.0.1 stands for an address that other machines can reach. $NODE is the
+# path of the tenure binary. The test checks each line of output.
 set -euo pipefail
 ip link set lo up
 ip address add 10.9.0.1/32 dev lo
@@ -14,7 +14,7 @@ echo "health: $(cat health)"
 until "$NODE" node ls 2>&1 | grep -q ^n1; do sleep 0.1; done
 echo "here: $("$NODE" node ls | grep -o ^n1)"
 
-# A worker asks a server on behalf of its callers.
+# A worker forwards API requests to a server.
 TENURE_NAME=w1 TENURE_DATA=d2 TENURE_ROLE=worker TENURE_JOIN=10.9.0.1:7071 TENURE_API=10.9.0.1:7080 "$NODE" up 2> w1.log &
 until "$NODE" node ls | grep -q ^w1; do sleep 0.1; done
 
@@ -34,7 +34,7 @@ echo "plain: $(curl --silent "http://10.9.0.1:7070/v1/nodes" | grep -o https_req
 echo | openssl s_client -tls1_2 -connect 10.9.0.1:7070 -CAfile ca.pem -verify_return_error > tls 2>&1
 echo "openssl: $(grep -m1 -o 'TLSv1.2' tls) $(grep -m1 -o 'Verify return code: 0 (ok)' tls)"
 
-# Whoever knows neither TLS nor tokens.
+# The proxy serves clients that support neither TLS nor API tokens.
 "$NODE" proxy > proxy &
 until grep -q ^http proxy; do sleep 0.1; done
 unset TENURE_SERVER TENURE_TOKEN
@@ -43,4 +43,4 @@ echo "its changes: $("$NODE" node drain n1 2>&1 || true)"
 echo "a page of others: $(curl --silent -H "Host: evil.example" http://127.0.0.1:7070/v1/nodes | grep -o host_not_allowed)"
 echo "not for others: $("$NODE" proxy --listen 10.9.0.1:7090 2>&1 || true)"
 echo "not itself: $("$NODE" proxy --listen 127.0.0.1:7091 --server 127.0.0.1:7091 2>&1 || true)"
-grep -o "a token ends soon" n1.log | sort -u
+grep -o "an API token expires soon" n1.log | sort -u

@@ -1,5 +1,5 @@
 #!/usr/bin/env -S --default-signal=HUP bash
-# Starts $NODE with these arguments, after $PREPARE has made this the host that a test wants. Whoever runs the tests with
-# nohup does not start nodes with it.
+# Runs the shell commands in $PREPARE to set up the host conditions for a test, then starts $NODE with the given
+# arguments. SIGHUP is reset to its default, so that nodes do not ignore it when the tests run under nohup.
 eval "$PREPARE"
 exec "$NODE" "$@"

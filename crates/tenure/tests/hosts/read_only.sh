@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# Runs in a network and a mount namespace of its own. Only one directory can be written to, and the user has no home.
-# $NODE is the program. Each line that it prints is judged by the test.
+# Runs in its own network and mount namespaces, where only one directory is writable and the user has no home directory.
+# $NODE is the path of the tenure binary. The test checks each line of output.
 set -euo pipefail
 ip link set lo up
 dir=$(mktemp -d)
 trap 'kill $(jobs -p) 2>/dev/null || true; wait' EXIT
 mount --bind "$dir" "$dir"
-# What is mounted below / has rights of its own.
+# File systems that are mounted below / must be made read-only separately.
 for place in / /tmp /var/tmp /dev/shm /run; do
     ! mountpoint --quiet "$place" || mount -o remount,bind,ro "$place"
 done

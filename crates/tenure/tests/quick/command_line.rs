@@ -1,4 +1,4 @@
-//! The command line as a process: what it prints, and its exit codes.
+//! Runs the CLI as a process and checks its output and exit codes.
 
 use std::{
     io::Write,
@@ -21,7 +21,7 @@ fn tenure(words: &[&str], input: &str) -> Output {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    // A command that does not read its input may be gone already.
+    // A command that does not read its input may already have exited.
     drop(child.stdin.take().unwrap().write_all(input.as_bytes()));
     child.wait_with_output().unwrap()
 }
@@ -35,7 +35,7 @@ fn run(words: &[&str], input: &str) -> (i32, String) {
     said(&tenure(words, input))
 }
 
-/// A URL where nobody answers.
+/// Returns a URL at which nothing is listening.
 fn nobody() -> String {
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     format!("http://127.0.0.1:{port}")
@@ -43,7 +43,7 @@ fn nobody() -> String {
 
 #[test]
 fn a_good_document_passes_the_check() {
-    assert_eq!(run(&["check", "-"], GOOD), (0, "1 document, nothing wrong\n".to_owned()));
+    assert_eq!(run(&["check", "-"], GOOD), (0, "1 document, no errors\n".to_owned()));
 }
 
 #[test]
@@ -51,8 +51,8 @@ fn every_kind_of_bad_input_has_its_place_and_exit_code_1() {
     let table = [
         ("malformed", GOOD.replace("{ lines: {} }", "{ lines: {"), "stdin:3:17: malformed document: unclosed bracket"),
         ("unknown key", GOOD.replace("codec", "codex"), "stdin:3:1: unknown key `codex`; did you mean `codec`?"),
-        ("bad id", GOOD.replace("id: a", "id: A b"), "stdin:1:5: \"A b\" is not a flow id"),
-        ("unknown codec", GOOD.replace("lines", "csv"), "stdin:3:10: unknown name `csv`; known here: ndjson, lines"),
+        ("bad id", GOOD.replace("id: a", "id: A b"), "stdin:1:5: \"A b\" is not a valid flow ID"),
+        ("unknown codec", GOOD.replace("lines", "csv"), "stdin:3:10: unknown name `csv`; valid names: ndjson, lines"),
         (
             "negative weight",
             format!("{GOOD}placement: {{ weight: -2 }}\n"),
@@ -61,11 +61,11 @@ fn every_kind_of_bad_input_has_its_place_and_exit_code_1() {
         (
             "given twice",
             format!("{GOOD}---\n{GOOD}"),
-            "stdin:6:5: the id a is given twice in one apply; first at stdin:1:5",
+            "stdin:6:5: the id a is defined twice; the first definition is at stdin:1:5",
         ),
     ];
     for (case, text, start) in table {
-        // `apply` asks nobody before everything is checked: nobody is there to be asked.
+        // `apply` must validate everything before it sends a request, so the unreachable server makes no difference.
         for words in [vec!["check", "-"], vec!["apply", "-f", "-", "--server", &nobody()]] {
             let (code, told) = run(&words, &text);
             assert_eq!(code, 1, "{case}: {told}");
@@ -100,7 +100,7 @@ fn wrong_usage_is_exit_code_2() {
 #[test]
 fn an_unsafe_address_is_refused_with_all_other_complaints() {
     let (_, told) = run(&["up", "--api", "0.0.0.0:7070", "--session-ttl", "1s", "--name", "N!"], "");
-    for part in ["--insecure", "T1:", "not a node name"] {
+    for part in ["--insecure", "T1:", "not a valid node name"] {
         assert!(told.contains(part), "{part}: {told}");
     }
 }
@@ -109,7 +109,7 @@ fn an_unsafe_address_is_refused_with_all_other_complaints() {
 fn explain_tells_what_is_promised() {
     let (code, told) = run(&["explain", "-"], GOOD);
     assert_eq!(code, 0);
-    assert!(told.contains("at most once across a hand-over"), "{told}");
+    assert!(told.contains("at most once across a handover"), "{told}");
     let (_, json) = run(&["explain", "-", "--output", "json"], GOOD);
     let json: serde_json::Value = serde_json::from_str(&json).unwrap();
     assert_eq!(json[0]["promise"]["replay"], "fire_and_forget");
@@ -156,7 +156,10 @@ fn a_reader_that_goes_away_is_no_error() {
 fn a_line_break_that_is_none_is_warned_of() {
     let text = GOOD.replace("\"h:1\"", "\"h:1\", hello: 'SUBSCRIBE x\\n'");
     let (code, told) = run(&["check", "-"], &text);
-    assert!(code == 0 && told.contains("stdin:1:5: a sends SUBSCRIBE x\\n with a backslash"), "{told}");
+    assert!(
+        code == 0 && told.contains("stdin:1:5: a sends SUBSCRIBE x\\n, which ends with a literal backslash"),
+        "{told}"
+    );
 }
 
 #[test]
@@ -187,7 +190,7 @@ async fn after_a_pruning_apply_there_is_exactly_what_the_files_name() {
     std::fs::remove_file(flows.join("b.yaml")).unwrap();
     std::fs::rename(flows.join("c.yaml"), flows.join("c.yaml.txt")).unwrap();
     let (code, told) = run(&apply);
-    assert!(code == 4 && told.contains("c is in ") && told.contains("c.yaml.txt"), "{code}: {told}");
+    assert!(code == 4 && told.contains("c is defined in ") && told.contains("c.yaml.txt"), "{code}: {told}");
     std::fs::remove_file(flows.join("c.yaml.txt")).unwrap();
     std::fs::write(flows.join("README"), "What is here.").unwrap();
     let (code, told) = run(&[&apply[..], &["--dry-run"]].concat());

@@ -1,4 +1,4 @@
-//! The `tenure` binary as a process, with SQLite only. Part of `cargo test`.
+//! Tests that run the `tenure` binary and need no database other than SQLite. Part of `cargo test`.
 
 #[path = "../support/mod.rs"]
 mod support;

@@ -1,4 +1,5 @@
-//! The whole product on one machine: three nodes, a director, a catalog, a transfer, SQLite, and a killed node.
+//! An end-to-end test on one machine, with three nodes, a director, a catalog, a transfer, an SQLite sink and a killed
+//! node.
 
 use std::{collections::BTreeSet, fs, path::Path};
 
@@ -19,7 +20,7 @@ use crate::support::{
     partner::Partner,
 };
 
-/// The feeds that the catalog lists. One more feed is sent by the transfer.
+/// Number of feeds that the catalog lists. The transfer sends one more feed.
 const LISTED: usize = 11;
 const TRANSFER: &str = "dps.transfer";
 
@@ -58,7 +59,8 @@ async fn apply_catalog(api: &Api, dir: &Path, feeds: &FeedServer) {
     api.call(Method::PUT, "/v1/catalogs/feeds", Some(("application/json", catalog.to_string()))).await.unwrap();
 }
 
-/// Waits until all flows run on exactly these nodes, and returns the flows of the node that holds the transfer.
+/// Waits until all flows run on exactly these nodes. Returns the node that holds the transfer, and all of that node's
+/// flows.
 async fn running_on(fleet: &Fleet, nodes: &[usize]) -> (usize, Vec<String>) {
     let names = BTreeSet::from_iter(nodes.iter().map(|node| fleet.name(*node).to_owned()));
     let found = std::cell::OnceCell::new();

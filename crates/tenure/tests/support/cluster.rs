@@ -1,5 +1,5 @@
-//! A cluster of real node processes, feeds to read, a database to fill, and a judge that believes
-//! neither: the feed server's record and the rows themselves.
+//! A test cluster of real node processes, with a feed server to read from and a database to write to. Results are
+//! checked against the feed server's log and the stored rows, not against the cluster's own reports.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,70 +24,71 @@ use tenure_fleet::{
 use tenure_testbed::server::Postgres;
 use tokio::time::sleep;
 
-/// The default session time.
+/// The default session TTL.
 pub(crate) const TTL: Duration = Duration::from_secs(5);
-/// How long something may take that has no bound of its own here. A test that waits this long has
-/// failed; busy machines must not.
+/// Timeout for any wait that has no specific limit. It is generous so that tests do not fail on a busy machine.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(90);
-/// The environment variable of the nodes with the address of the database.
+/// The environment variable that gives the nodes the URL of the sink database.
 const PG_URL: &str = "PG_URL";
-/// The one that says where the store is.
+/// The environment variable that gives the nodes the URL of the store.
 const STORE: &str = "TENURE_STORE";
-/// How long the cluster is watched for things that must not happen.
+/// Time for which a test watches the cluster to check that something does not happen.
 pub(crate) const CALM: Duration = Duration::from_secs(3);
 
-/// The program under test. To run a test against another release, set `TENURE_TEST_PROGRAM` to its binary.
+/// Returns the path of the program under test. To run a test against another release, set `TENURE_TEST_PROGRAM` to its
+/// binary.
 pub(crate) fn program() -> PathBuf {
     std::env::var_os("TENURE_TEST_PROGRAM").unwrap_or_else(|| env!("CARGO_BIN_EXE_tenure").into()).into()
 }
 
-/// Shows a figure, whether or not the test harness shows what passing tests print.
+/// Prints a measurement, bypassing the test harness's output capture so that it also shows for passing tests.
 pub(crate) fn figure(what: impl Display) {
     let _shown = writeln!(std::io::stderr(), "    figure: {what}");
 }
 
-/// A node by its part.
+/// Selects a node by its current function in the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Part {
-    /// Neither of the others.
+    /// A node that is neither the coordinator nor the Raft leader.
     Plain,
-    /// Assigns flows.
+    /// The coordinator, which assigns flows to nodes.
     Coordinator,
-    /// Leads the store.
+    /// The Raft leader of the embedded store.
     Leader,
 }
 
-/// Everything one test needs. Ended with the test: nodes by their process ids. If the test fails,
-/// the nodes' last words are printed and their directory is kept.
+/// A test bed: a cluster, a feed server and a PostgreSQL sink. Dropping it kills the nodes by process ID. If the test
+/// has failed, the end of each node's log is printed and the data directory is kept.
 pub(crate) struct Bed {
     pub(crate) fleet: Fleet,
     pub(crate) server: FeedServer,
     pub(crate) url: String,
-    // Dropped after the nodes that use it.
+    // Declared after `fleet`, so that it is dropped after the nodes that use it.
     pub(crate) postgres: Postgres,
     dir: Option<tempfile::TempDir>,
-    /// The nodes that run no flows.
+    /// The nodes with the role `server`, which run no flows.
     idle: BTreeSet<usize>,
-    /// Further arguments of every node.
+    /// Additional arguments for every node.
     arguments: &'static [&'static str],
-    /// The database that keeps the store, if not the nodes themselves.
+    /// The URL of the database that holds the store, or `None` for the embedded store.
     store: Option<String>,
 }
 
 impl Bed {
-    /// A PostgreSQL server, a feed server and a cluster whose servers all vote. No flow is applied.
+    /// Starts a PostgreSQL server, a feed server and a cluster, and waits until all servers are Raft voters. Applies no
+    /// flows.
     pub(crate) async fn new(servers: usize, workers: usize, plan: &FeedPlan) -> Bed {
         let roles: Vec<&str> =
             std::iter::repeat_n("all", servers).chain(std::iter::repeat_n("worker", workers)).collect();
         Bed::with_roles(&roles, plan).await
     }
 
-    /// The same with the role of each node.
+    /// Like `new`, but with an explicit role for each node.
     pub(crate) async fn with_roles(roles: &[&str], plan: &FeedPlan) -> Bed {
         Bed::with_arguments(roles, &[], plan).await
     }
 
-    /// The same with further arguments of every node.
+    /// Like `with_roles`, but passes additional arguments to every node.
     pub(crate) async fn with_arguments(roles: &[&str], arguments: &'static [&'static str], plan: &FeedPlan) -> Bed {
         let mut bed = Bed::without_nodes(arguments, plan);
         for role in roles {
@@ -98,7 +99,7 @@ impl Bed {
         bed
     }
 
-    /// A cluster that keeps its store in that database, and has no node yet.
+    /// Creates a test bed without nodes, whose store will be in the database at the URL `store`.
     pub(crate) fn in_database(store: String, arguments: &'static [&'static str], plan: &FeedPlan) -> Bed {
         let mut bed = Bed::without_nodes(arguments, plan);
         bed.store = Some(store);
@@ -114,14 +115,14 @@ impl Bed {
         Bed { fleet, server, url, postgres, dir: Some(dir), idle: BTreeSet::new(), arguments, store: None }
     }
 
-    /// One more node, ready to serve. Gives its number.
+    /// Adds a node, waits until it is ready, and returns its index.
     pub(crate) async fn add(&mut self, role: &str) -> usize {
         let node = self.plan(role);
         self.start(node).await;
         node
     }
 
-    /// One more node that is not started yet. Gives its number.
+    /// Configures another node without starting it, and returns its index.
     pub(crate) fn plan(&mut self, role: &str) -> usize {
         let mut env = vec![(PG_URL.to_owned(), self.url.clone())];
         env.extend(self.store.iter().map(|store| (STORE.to_owned(), store.clone())));
@@ -135,33 +136,33 @@ impl Bed {
         node
     }
 
-    /// Starts a node, or starts it again, and waits until it serves.
+    /// Starts or restarts a node, and waits until it is ready.
     pub(crate) async fn start(&mut self, node: usize) {
         self.fleet.start(node).expect("the process starts");
         self.fleet.ready(node, PATIENCE).await.expect("the node serves");
     }
 
-    /// Ends a node with that signal, and waits until it is gone.
+    /// Sends a node the given signal and waits for it to exit.
     pub(crate) async fn end(&mut self, node: usize, signal: Signal) {
         self.fleet.signal(node, signal).expect("the signal is sent");
         let process = self.fleet.process(node).expect("a process");
         let status = process.end_within(PATIENCE).await.expect("its status").expect("it ends");
         assert_eq!(status.success(), signal == Signal::TERM, "{}", self.fleet.plan_of(node).last_words(20));
-        // Nobody is to find it missing.
+        // Remove the process from the fleet, so that `check` does not report the exit as a crash.
         self.fleet.kill(node).expect("nothing is left of it");
     }
 
-    /// The disk of a node that has ended goes, too.
+    /// Deletes the data directory of a node that has exited.
     pub(crate) fn discard(&self, node: usize) {
-        std::fs::remove_dir_all(&self.fleet.plan_of(node).data).expect("its disk ends with it");
+        std::fs::remove_dir_all(&self.fleet.plan_of(node).data).expect("the data directory is deleted");
     }
 
-    /// The flow document for a feed.
+    /// Returns the flow document for a feed.
     pub(crate) fn document(&self, feed: usize) -> Value {
         documents::flow(&self.server, feed, Way::Tcp, &documents::postgres(PG_URL))
     }
 
-    /// Applies a flow per feed in one call, and waits until all run, evenly spread.
+    /// Applies one flow per feed in a single request, and waits until all flows are running and evenly spread.
     pub(crate) async fn run_feeds(&mut self, feeds: std::ops::Range<usize>) {
         let flows: Vec<Value> = feeds.map(|feed| self.document(feed)).collect();
         let applied = self.api().apply(&flows).await.expect("the flows are applied");
@@ -169,39 +170,39 @@ impl Bed {
         self.even().await;
     }
 
-    /// The API of a node that can answer.
+    /// Returns a client of the first node that is running and not frozen.
     pub(crate) fn api(&mut self) -> Api {
         let awake = self.fleet.awake();
         self.fleet.api(*awake.first().expect("a node that is awake")).clone()
     }
 
-    /// All flows, as a node that can answer tells them.
+    /// Lists all flows through a running node, retrying until the request succeeds.
     pub(crate) async fn flows(&mut self) -> BTreeMap<String, FlowInfo> {
         let start = Instant::now();
         loop {
             let answer = self.api().flows().await;
             match answer {
                 Ok(flows) => return flows,
-                Err(error) => assert!(start.elapsed() < PATIENCE, "no list of flows: {error}"),
+                Err(error) => assert!(start.elapsed() < PATIENCE, "cannot list the flows: {error}"),
             }
             sleep(Duration::from_millis(100)).await;
         }
     }
 
-    /// The flows that a node has.
+    /// Returns the IDs of the flows that are assigned to `node`.
     pub(crate) fn of(&self, flows: &BTreeMap<String, FlowInfo>, node: usize) -> BTreeSet<String> {
         let name = self.fleet.name(node);
         flows.values().filter(|flow| flow.node.as_deref() == Some(name)).map(|flow| flow.id.clone()).collect()
     }
 
-    /// How many flows that should run each awake node has.
+    /// Returns the number of `flows` assigned to each node that can run flows and is neither dead nor frozen.
     pub(crate) fn counts(&mut self, flows: &BTreeMap<String, FlowInfo>) -> Vec<usize> {
         let awake = self.fleet.awake().into_iter().filter(|node| !self.idle.contains(node)).collect::<Vec<_>>();
         awake.into_iter().map(|node| self.of(flows, node).len()).collect()
     }
 
-    /// Waits until every flow that should run does, on a node that is awake, and no node has more
-    /// than one more than another. Gives the flows.
+    /// Waits until every flow that should run is running on a live, unfrozen node, and the nodes' flow counts differ by
+    /// at most one. Returns all flows.
     pub(crate) async fn even(&mut self) -> BTreeMap<String, FlowInfo> {
         let start = Instant::now();
         loop {
@@ -217,12 +218,12 @@ impl Bed {
                 return all;
             }
             let late = start.elapsed() > PATIENCE;
-            assert!(!late, "counts {counts:?}, {} do not run, such as {:?}", idle.len(), idle.first());
+            assert!(!late, "flows per node: {counts:?}; {} are not running, such as {:?}", idle.len(), idle.first());
             sleep(Duration::from_millis(200)).await;
         }
     }
 
-    /// Waits until every feed has a reader.
+    /// Waits until at least `feeds` feeds have a reader.
     pub(crate) async fn all_read(&mut self, feeds: usize) {
         let start = Instant::now();
         while self.server.read_now() < feeds {
@@ -231,8 +232,8 @@ impl Bed {
         }
     }
 
-    /// A node with that part now, and whether it leads the store. The coordinator does not: what the
-    /// loss of a leader costs is another claim.
+    /// Returns a node of the given kind, and whether it is the Raft leader. If the coordinator is requested and is also
+    /// the Raft leader, Raft leadership is moved first, because losing the leader is measured separately.
     pub(crate) async fn pick(&mut self, part: Part) -> (usize, bool) {
         let start = Instant::now();
         loop {
@@ -248,7 +249,7 @@ impl Bed {
 
     async fn pick_now(&mut self, part: Part) -> Option<(usize, bool)> {
         let cluster = self.fleet.cluster().await?;
-        // Nobody leads a store in a database.
+        // A store in a database has no Raft leader.
         let leader = match &cluster.raft {
             Some(_) => Some(self.fleet.number(cluster.leader()?)?),
             None => None,
@@ -262,28 +263,28 @@ impl Bed {
         Some((node, Some(node) == leader))
     }
 
-    /// Freezes the leader until another node leads, which is sooner than its session ends; so it keeps
-    /// its flows, and the office.
+    /// Freezes the Raft leader until another node is elected. That happens before the frozen node's session expires, so
+    /// the node keeps its flows and remains the coordinator.
     async fn lead_from_elsewhere(&mut self, leader: usize) {
         let name = self.fleet.name(leader).to_owned();
         self.fleet.freeze(leader).expect("the process is stopped");
         let start = Instant::now();
         while self.fleet.cluster().await.is_none_or(|cluster| cluster.leader().is_none_or(|now| now == name)) {
-            assert!(start.elapsed() < PATIENCE, "nobody else leads");
+            assert!(start.elapsed() < PATIENCE, "no other node became the Raft leader");
             sleep(Duration::from_millis(20)).await;
         }
         self.fleet.thaw(leader).expect("the process goes on");
         self.even().await;
     }
 
-    /// SIGKILL. Gives the moment before, by the feed server's clock.
+    /// Kills a node with SIGKILL. Returns the feed server's time just before the kill.
     pub(crate) fn kill(&mut self, node: usize) -> Moment {
         let at = self.server.now();
         self.fleet.kill(node).expect("the process is killed");
         at
     }
 
-    /// Waits until the feed server has seen the readers of those flows go.
+    /// Waits until the feed server has seen the readers of all the given flows disconnect.
     pub(crate) async fn seen_gone(&self, flows: &BTreeSet<String>, since: Moment) {
         let start = Instant::now();
         loop {
@@ -297,12 +298,12 @@ impl Bed {
         }
     }
 
-    /// The flows of which a reader went since then, by the feed server's record.
+    /// Returns the flows whose feed lost a reader after `since`, according to the feed server.
     pub(crate) fn left_since(&self, since: Moment) -> BTreeSet<String> {
         self.names(self.server.ledger().left_between(since, Moment(u64::MAX)))
     }
 
-    /// The flows to which a reader came since then, by the feed server's record.
+    /// Returns the flows whose feed gained a reader after `since`, according to the feed server.
     pub(crate) fn came_since(&self, since: Moment) -> BTreeSet<String> {
         self.names(self.server.ledger().came_between(since, Moment(u64::MAX)))
     }
@@ -311,7 +312,7 @@ impl Bed {
         feeds.into_iter().map(|feed| self.server.name(feed).to_owned()).collect()
     }
 
-    /// The moves of a flow as the API tells them: `(epoch, node, code of the why)`.
+    /// Returns a flow's move history from the API, as `(epoch, node, cause code)` tuples.
     pub(crate) async fn history(&mut self, flow: &str) -> Vec<(u64, String, String)> {
         let path = format!("/v1/flows/{flow}/history");
         let body = self.api().call(reqwest::Method::GET, &path, None).await.expect("a history");
@@ -321,7 +322,7 @@ impl Bed {
         history["moves"].as_array().expect("moves").iter().map(past).collect()
     }
 
-    /// The sum of a metric over the nodes that are awake.
+    /// Returns the sum of a metric over all nodes that are running and not frozen.
     pub(crate) async fn metric(&mut self, name: &str) -> f64 {
         let mut sum = 0.0;
         for node in self.fleet.awake() {
@@ -330,23 +331,23 @@ impl Bed {
         sum
     }
 
-    /// A connection to the database.
+    /// Opens a connection to the sink database.
     pub(crate) async fn database(&self) -> tokio_postgres::Client {
         let (client, connection) =
             tokio_postgres::connect(&self.url, tokio_postgres::NoTls).await.expect("the database answers");
-        // It ends with the client.
+        // The connection task exits when the client is dropped.
         tokio::spawn(connection);
         client
     }
 
-    /// How many rows each feed has.
+    /// Returns the number of rows stored for each feed.
     pub(crate) async fn rows(&self) -> BTreeMap<String, i64> {
         let sql = format!("SELECT feed, count(*) FROM {TABLE} GROUP BY feed");
         let rows = self.database().await.query(&sql, &[]).await.expect("the rows are counted");
         rows.iter().map(|row| (row.get(0), row.get(1))).collect()
     }
 
-    /// Counts what is stored of those feeds against what was produced of them.
+    /// Compares the stored rows of the given feeds with the records that they produced.
     pub(crate) async fn count(&self, feeds: &BTreeSet<String>) -> Count {
         let mut produced = self.server.produced();
         produced.retain(|feed, _| feeds.contains(feed));
@@ -364,8 +365,8 @@ impl Bed {
         count
     }
 
-    /// Stops production, gives what was sent of those feeds ten seconds to settle, and closes the
-    /// books: nothing lost, nothing doubled.
+    /// Stops the feed server's production and asserts that, within ten seconds, every record of the given feeds is
+    /// stored exactly once.
     pub(crate) async fn close(&mut self, feeds: &BTreeSet<String>) -> Balance {
         self.server.stop_production();
         let start = Instant::now();
@@ -384,7 +385,7 @@ impl Bed {
         }
     }
 
-    /// The names of all feeds.
+    /// Returns the names of all feeds.
     pub(crate) fn all_feeds(&self) -> BTreeSet<String> {
         self.server.names().map(str::to_owned).collect()
     }
@@ -401,21 +402,21 @@ impl Drop for Bed {
         figure(format!("data and logs are kept in {}", self.fleet.dir().display()));
         for node in self.fleet.all() {
             let words = self.fleet.plan_of(node).last_words(40);
-            figure(format!("the last words of {}:\n{words}", self.fleet.name(node)));
+            figure(format!("the end of the log of {}:\n{words}", self.fleet.name(node)));
         }
     }
 }
 
-/// Waits for something, looking twenty times a second.
+/// Polls `condition` every 50 ms until it is true. Panics after `timeout`.
 pub(crate) async fn until<F: Future<Output = bool>>(what: &str, within: Duration, mut condition: impl FnMut() -> F) {
     let start = Instant::now();
     while !condition().await {
-        assert!(start.elapsed() < within, "not within {within:?}: {what}");
+        assert!(start.elapsed() < within, "timed out after {within:?} waiting until {what}");
         sleep(Duration::from_millis(50)).await;
     }
 }
 
-/// The fewest flows that must change nodes so that no node has more than one more than another.
+/// Returns the minimum number of flows that must move for the nodes' flow counts to differ by at most one.
 pub(crate) fn fewest_moves(counts: &[usize]) -> usize {
     let mut counts = counts.to_vec();
     counts.sort_unstable_by(|a, b| b.cmp(a));
@@ -424,8 +425,8 @@ pub(crate) fn fewest_moves(counts: &[usize]) -> usize {
     counts.iter().enumerate().map(|(place, count)| count.saturating_sub(target(place))).sum()
 }
 
-/// Checks that between two lists exactly `moved` flows changed nodes, each once, all to one node,
-/// and that nothing at all happened to the others.
+/// Asserts that exactly `moved` flows changed nodes between `before` and `after`, each once and all to node `to`, and
+/// that all other flows kept their fencing tokens.
 pub(crate) fn assert_moved_once(
     before: &BTreeMap<String, FlowInfo>,
     after: &BTreeMap<String, FlowInfo>,
@@ -445,7 +446,7 @@ pub(crate) fn assert_moved_once(
     }
 }
 
-/// The binary of an earlier release, such as `0.2.0`.
+/// Returns the path of the binary of an earlier release, such as `0.2.0`.
 pub(crate) fn released(version: &str) -> PathBuf {
     let variable = format!("TENURE_RELEASE_{}", version.replace('.', "_"));
     std::env::var_os(&variable).map(PathBuf::from).filter(|program| program.is_file()).unwrap_or_else(|| {

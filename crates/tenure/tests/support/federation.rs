@@ -1,4 +1,4 @@
-//! Directors as real processes, and those who call them.
+//! Runs directors as real processes, with clients that send them requests.
 
 use std::{
     path::Path,
@@ -22,7 +22,7 @@ pub(crate) const TENURE: &str = env!("CARGO_BIN_EXE_tenure");
 
 pub(crate) struct Federation {
     pub(crate) processes: Vec<Option<NodeProcess>>,
-    /// Ports, logs and further arguments.
+    /// Used only for the directors' ports, logs and launch settings. The processes are in `processes`.
     pub(crate) fleet: Fleet,
     pub(crate) urls: Vec<String>,
     pub(crate) http: Client,
@@ -30,7 +30,7 @@ pub(crate) struct Federation {
 }
 
 impl Federation {
-    /// None is started. Each is told the URL of the next.
+    /// Configures `count` directors without starting them. Each is given the URL of the next as its peer.
     pub(crate) fn planned(count: usize) -> Federation {
         let dir = tempfile::tempdir().unwrap();
         let mut fleet = Fleet::new(Path::new(TENURE), dir.path()).unwrap();
@@ -50,12 +50,14 @@ impl Federation {
         self.fleet.plan_mut(n).env.push((variable.to_owned(), value.to_string()));
     }
 
-    /// Starts them all, and waits until each lists all.
+    /// Starts all directors and waits until each one knows all the others.
     pub(crate) async fn started(mut self) -> Federation {
         self.restart_all().await;
         for n in self.fleet.all() {
-            until("each lists all", PATIENCE, async || self.metric(n, "directors").await == self.urls.len() as f64)
-                .await;
+            until("each director lists all directors", PATIENCE, async || {
+                self.metric(n, "directors").await == self.urls.len() as f64
+            })
+            .await;
         }
         self
     }
@@ -67,7 +69,7 @@ impl Federation {
         }
     }
 
-    /// Kills it, starts it, and says after how long it listened.
+    /// Kills and restarts director `n`, and returns the time until it accepted connections.
     pub(crate) async fn restart(&mut self, n: usize) -> Duration {
         self.processes[n] = None;
         let (plan, start) = (self.fleet.plan_of(n), Instant::now());
@@ -83,7 +85,7 @@ impl Federation {
         self.fleet.api(n).metric(&format!("tenure_director_{name}")).await.unwrap().expect(name)
     }
 
-    /// Waits until that metric has that value at each.
+    /// Waits until every director reports `value` for the metric `name`.
     pub(crate) async fn all_have(&self, name: &str, value: usize) {
         for n in self.fleet.all() {
             until(name, PATIENCE, async || self.metric(n, name).await == value as f64).await;
@@ -98,7 +100,7 @@ impl Federation {
         said(self.http.get(format!("{}{path}", self.urls[n])).send().await.unwrap()).await
     }
 
-    /// Waits until each that runs answers with these words, and says how long that took.
+    /// Waits until every running director's response for `path` contains `expected`, and returns how long that took.
     pub(crate) async fn all_say(&self, path: &str, words: &str) -> Duration {
         let start = Instant::now();
         for n in self.fleet.all().filter(|n| self.processes[*n].is_some()) {
@@ -107,12 +109,13 @@ impl Federation {
         start.elapsed()
     }
 
-    /// What a command prints that is told all directors.
+    /// Runs a `tenure` command with `TENURE_DIRECTORS` set to all directors, and returns its output.
     pub(crate) fn tenure(&self, line: &str) -> String {
         output(Command::new(TENURE).args(line.split(' ')).env("TENURE_DIRECTORS", self.urls.join(",")))
     }
 
-    /// So many services, `/data/N` each, that call one director every ten seconds, or the next if it is gone.
+    /// Simulates `services` services, each serving `/data/N`. Each one advertises to a director every ten seconds, and
+    /// tries the next director if that fails.
     pub(crate) fn crowd(&self, services: usize) -> JoinSet<()> {
         const LANES: usize = 20;
         let lane = |first: usize, urls: Vec<String>, http: Client| async move {
@@ -133,12 +136,12 @@ impl Federation {
     }
 }
 
-/// Nobody calls its URL.
+/// Returns an advertisement for `path`. Its URL is never requested.
 pub(crate) fn ad(host: &str, path: &str) -> Value {
     json!({ "url": format!("http://{host}.example"), "serves": [path] })
 }
 
-/// The status, where it leads, and the body.
+/// Formats a response as its status, its `Location` and `Link` headers, and its body.
 pub(crate) async fn said(answer: reqwest::Response) -> String {
     let places = ["location", "link"].into_iter().flat_map(|name| answer.headers().get_all(name));
     let head = places.fold(answer.status().as_u16().to_string(), |head, it| format!("{head} {}", it.to_str().unwrap()));

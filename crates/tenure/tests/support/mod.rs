@@ -1,6 +1,6 @@
-//! What the process tests and the benchmarks share.
+//! Helpers shared by the process tests and the benchmarks.
 
-#![allow(dead_code, reason = "each binary uses a part of it")]
+#![allow(dead_code, reason = "each test binary uses only some of the helpers")]
 
 pub(crate) mod cluster;
 pub(crate) mod federation;

@@ -18,10 +18,10 @@ use tenure_fleet::{
 use super::cluster::PATIENCE;
 pub(crate) use super::cluster::program;
 
-/// The value of the nodes' variable `TOKEN`.
+/// The value of the node's `TOKEN` environment variable.
 pub(crate) const TOKEN: &str = "made-up-token-4711";
 
-/// A flow into the table `t`.
+/// Returns the document of flow `f`, which writes to the table `t`.
 pub(crate) fn flow(source: Value, ndjson: Value, columns: Value) -> Value {
     let sink = json!({ "sqlite": { "path": "feeds.db", "table": "t", "columns": columns } });
     json!({ "id": "f", "source": source, "codec": { "ndjson": ndjson }, "sink": sink })
@@ -35,7 +35,7 @@ pub(crate) fn increasing() -> Value {
     json!({ "position": { "at": "/seq", "order": "increasing" } })
 }
 
-/// One line for each number.
+/// Returns one NDJSON record for each sequence number.
 pub(crate) fn records(numbers: impl IntoIterator<Item = u64>) -> String {
     numbers.into_iter().map(|seq| format!("{{\"seq\":{seq}}}\n")).collect()
 }
@@ -53,7 +53,7 @@ impl Node {
         Node::start_with(&[], "").await
     }
 
-    /// With further variables, and that `tenure.toml`.
+    /// Starts a node with additional environment variables and with `config` as its `tenure.toml`.
     pub(crate) async fn start_with(env: &[(&str, &str)], config: &str) -> Node {
         let (dir, mut ports) = (tempfile::tempdir().expect("a directory"), Ports::new().expect("ports"));
         fs::write(dir.path().join("tenure.toml"), config).expect("the configuration is written");
@@ -76,14 +76,14 @@ impl Node {
         node
     }
 
-    /// A node that runs this flow.
+    /// Starts a node and applies the given flow.
     pub(crate) async fn running(document: &Value) -> Node {
         let node = Node::start().await;
         node.apply(document).await;
         node
     }
 
-    /// Kills the node, and starts that program on its data.
+    /// Kills the node and starts `program` on the same data directory.
     pub(crate) async fn restart_as(&mut self, program: PathBuf) {
         self.process.kill().expect("the node is killed");
         self.plan.program = program;
@@ -91,18 +91,19 @@ impl Node {
         self.until("the node is ready again", async || self.api.is_ready().await).await;
     }
 
-    /// A node that runs under these options of `prlimit`.
+    /// Starts a node under the resource limits given by these `prlimit` options.
     pub(crate) async fn limited(options: &str) -> Node {
         let mut node = Node::start().await;
         node.write("script", format!("#!/bin/sh\nexec prlimit --core=0 {options} '{}' \"$@\"\n", program().display()));
-        // Another process writes the executable, because the other tests' children could inherit it while it is open.
+        // Let another process write the executable. If this process did, children of other tests could inherit the open
+        // file, which would make it impossible to execute.
         let installed = Command::new("install").args(["script", "limited"]).current_dir(&node.dir).status();
         assert!(installed.expect("install runs").success());
         node.restart_as(node.path("limited")).await;
         node
     }
 
-    /// The most memory that the node has had, in MiB.
+    /// Returns the node's peak resident memory in MiB.
     pub(crate) fn peak_memory(&self) -> u64 {
         let status = fs::read_to_string(format!("/proc/{}/status", self.process.id())).expect("the node's status");
         let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("the node is alive");
@@ -117,7 +118,7 @@ impl Node {
         self.dir.path().join(name)
     }
 
-    /// Replaces a file in the node's directory in one step.
+    /// Atomically replaces a file in the node's directory.
     pub(crate) fn write(&self, name: &str, content: impl AsRef<[u8]>) {
         fs::write(self.path("new"), content).expect("the file is written");
         fs::rename(self.path("new"), self.path(name)).expect("the file is renamed");
@@ -139,7 +140,7 @@ impl Node {
         self.post_with(TOKEN, body).await
     }
 
-    /// Sends a body to the flow, once that runs. Returns the status and the body of the response.
+    /// Waits until the flow is running and POSTs `body` to it. Returns the status and body of the response.
     pub(crate) async fn post_with(&self, token: &str, body: impl Into<Vec<u8>>) -> (u16, String) {
         self.until("the flow runs", async || self.view().await["state"] == "running").await;
         let _or_is_there = rustls::crypto::ring::default_provider().install_default();
@@ -153,7 +154,7 @@ impl Node {
         self.api.flow("f").await.unwrap_or_default()
     }
 
-    /// Waits until the flow's reason or last error has these words. Returns that.
+    /// Waits until the detail of the flow's reason or last error contains `expected`, and returns that reason.
     pub(crate) async fn reports(&self, words: &str) -> Value {
         let mut found = None;
         self.until(&format!("the flow reports {words:?}"), async || {
@@ -166,7 +167,7 @@ impl Node {
         found.unwrap_or_default()
     }
 
-    /// A column of the sink as text; nothing if its table does not exist yet.
+    /// Returns a column of the sink as text, or an empty list if the table does not exist yet.
     pub(crate) fn select(&self, column: &str, table: &str) -> Vec<String> {
         let read = || {
             let sink = Connection::open_with_flags(self.path("feeds.db"), OpenFlags::SQLITE_OPEN_READ_ONLY)?;
@@ -180,7 +181,7 @@ impl Node {
         self.select("error || ': ' || cast(raw AS text)", "tenure_rejected")
     }
 
-    /// Waits for so many rows. Returns their values in that column.
+    /// Waits until at least `count` rows are stored, and returns their values in `column`.
     pub(crate) async fn rows(&self, column: &str, count: usize) -> Vec<String> {
         self.until(&format!("{count} rows are stored"), async || self.select(column, "t").len() >= count).await;
         self.select(column, "t")

@@ -1,4 +1,4 @@
-//! The page in a browser: what it shows is read, and keys are pressed, over the browser's debugging protocol.
+//! Drives the dashboard in a browser over the Chrome DevTools Protocol: reads the page's text and presses keys.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +8,7 @@ use tenure_testbed::browser::Chromium;
 use tokio::{net::TcpStream, time::sleep};
 use tokio_tungstenite::{WebSocketStream, client_async, tungstenite::Message};
 
-/// How long the browser may take to answer.
+/// Maximum time to wait for the browser to respond to a command.
 const ANSWER: Duration = Duration::from_secs(30);
 
 /// An open page.
@@ -16,9 +16,9 @@ pub(crate) struct Page {
     socket: WebSocketStream<TcpStream>,
     session: Option<String>,
     calls: u64,
-    /// What the browser complained of: errors of scripts, files that are missing, what the page's policy refused.
+    /// Problems that the browser reported: script errors, missing files and Content Security Policy violations.
     pub(crate) complaints: Vec<String>,
-    // Dropped after the connection to it.
+    // Declared last, so that the browser is dropped after the connection to it.
     _browser: Chromium,
 }
 
@@ -48,7 +48,8 @@ impl Page {
         self.socket.send(Message::text(call.to_string())).await.expect("the browser listens");
         let answer = async {
             loop {
-                let message = self.socket.next().await.expect("the browser speaks").expect("a message");
+                let message =
+                    self.socket.next().await.expect("the browser keeps the connection open").expect("a message");
                 let Ok(mut said) = serde_json::from_slice::<Value>(&message.into_data()) else { continue };
                 if said["id"] == self.calls {
                     assert!(said["error"].is_null(), "{method}: {said}");
@@ -57,10 +58,12 @@ impl Page {
                 self.complaints.extend(complaint(&said));
             }
         };
-        tokio::time::timeout(ANSWER, answer).await.unwrap_or_else(|_| panic!("{method} is not answered"))
+        tokio::time::timeout(ANSWER, answer)
+            .await
+            .unwrap_or_else(|_| panic!("timed out waiting for the response to {method}"))
     }
 
-    /// What an expression gives in the page.
+    /// Evaluates a JavaScript expression in the page and returns its value.
     pub(crate) async fn eval(&mut self, expression: &str) -> Value {
         let asked = json!({ "expression": expression, "returnByValue": true, "awaitPromise": true });
         let mut answer = self.call("Runtime.evaluate", asked).await;
@@ -68,7 +71,7 @@ impl Page {
         answer["result"]["value"].take()
     }
 
-    /// Waits until the text of an element has all of these words. Gives how long that took.
+    /// Waits until the text of the element `id` contains all of `words`, and returns how long that took.
     pub(crate) async fn shows(&mut self, id: &str, words: &[&str], within: Duration) -> Duration {
         let start = Instant::now();
         loop {
@@ -76,18 +79,18 @@ impl Page {
             if words.iter().all(|word| text.contains(word)) {
                 return start.elapsed();
             }
-            assert!(start.elapsed() < within, "{id} shows no {words:?} within {within:?}, but: {text}");
+            assert!(start.elapsed() < within, "{id} did not show {words:?} within {within:?}; it shows: {text}");
             sleep(Duration::from_millis(50)).await;
         }
     }
 
-    /// The text of an element, as people see it.
+    /// Returns the visible text of the element `id`, with whitespace collapsed.
     pub(crate) async fn text(&mut self, id: &str) -> String {
         let text = self.eval(&format!("document.getElementById('{id}')?.innerText.replace(/\\s+/g, ' ')")).await;
         text.as_str().unwrap_or_default().to_owned()
     }
 
-    /// Presses a key: `Enter`, `Tab`, or one that types.
+    /// Presses a key: `Enter`, `Tab` or a printable character.
     pub(crate) async fn press(&mut self, key: &str) {
         let (code, text) = match key {
             "Enter" => (13, "\r"),
@@ -100,7 +103,7 @@ impl Page {
             .await;
     }
 
-    /// Presses Tab until the focused element has that text.
+    /// Presses Tab until the focused element's text starts with `text`.
     pub(crate) async fn tab_to(&mut self, text: &str) {
         for _ in 0..60 {
             if self.eval("document.activeElement.innerText").await.as_str().is_some_and(|it| it.starts_with(text)) {
@@ -108,10 +111,10 @@ impl Page {
             }
             self.press("Tab").await;
         }
-        panic!("no Tab leads to {text:?}");
+        panic!("cannot reach {text:?} with the Tab key");
     }
 
-    /// How large the screen is, and whether it is dark.
+    /// Sets the screen size and the colour scheme (`light` or `dark`).
     pub(crate) async fn screen(&mut self, width: u32, height: u32, scheme: &str) {
         let size = json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 600 });
         self.call("Emulation.setDeviceMetricsOverride", size).await;

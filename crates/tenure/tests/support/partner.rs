@@ -1,4 +1,5 @@
-//! A web server that keeps what it is sent: a receiver of data, and a control plane's ear.
+//! A mock HTTP server that records every request. It stands in for a receiver of data and for a control plane's
+//! notification endpoint.
 
 use std::{
     collections::BTreeMap,
@@ -24,9 +25,10 @@ pub(crate) struct Partner {
 #[derive(Default)]
 pub(crate) struct Book {
     pub(crate) connections: usize,
-    /// By path, without its first slash.
+    /// The headers and bodies of the requests received, by path without the leading slash.
     pub(crate) posts: BTreeMap<String, Vec<(HeaderMap, String)>>,
-    /// The next answers at a path, from the last to the first; then 200. Redirects lead to `elsewhere`.
+    /// The status codes for the next requests to each path, used from last to first. Once they are used up, the status
+    /// is 200. Redirects point to `/elsewhere`.
     pub(crate) answers: BTreeMap<String, Vec<u16>>,
 }
 
@@ -61,7 +63,7 @@ impl Partner {
         self.book().posts.get(path).cloned().unwrap_or_default()
     }
 
-    /// Waits for so many.
+    /// Waits until `path` has received at least `least` requests, and returns them.
     pub(crate) async fn gets(&self, path: &str, least: usize) -> Vec<(HeaderMap, String)> {
         until(path, PATIENCE, async || self.book().posts.get(path).map_or(0, Vec::len) >= least).await;
         self.posts(path)
@@ -71,7 +73,7 @@ impl Partner {
         self.book().posts.get(path).into_iter().flatten().map(|(_, body)| body.len()).sum()
     }
 
-    /// The `seq` of each record, as they came.
+    /// Returns the `seq` of each record posted to `path`, in order of arrival.
     pub(crate) fn numbers(&self, path: &str) -> Vec<i64> {
         let number = |line: &str| serde_json::from_str::<Value>(line).unwrap()["seq"].as_i64().unwrap();
         let posts = self.posts(path);

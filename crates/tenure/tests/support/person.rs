@@ -1,4 +1,4 @@
-//! Somebody with a terminal and a catalog named `customers`.
+//! Helpers that act as an operator who uses the CLI to manage a catalog named `customers`.
 
 use std::{
     fs,
@@ -11,10 +11,10 @@ use serde_json::{Value, json};
 
 use super::cluster::{Bed, PATIENCE, figure};
 
-/// Every secret has it, and nothing else may.
+/// A string that occurs in every test secret and nowhere else, so that leaks can be detected.
 pub(crate) const MARKER: &str = "MARKER";
 
-/// Runs `tenure` in the cluster's directory. Gives its exit code, and all that it has printed.
+/// Runs `tenure` in the cluster's directory, and returns its exit code and all its output.
 pub(crate) fn tenure(bed: &mut Bed, line: &str) -> (i32, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_tenure"));
     command.args(line.split_whitespace()).env("TENURE_SERVER", bed.api().address().to_string());
@@ -24,15 +24,18 @@ pub(crate) fn tenure(bed: &mut Bed, line: &str) -> (i32, String) {
     (output.status.code().expect("an exit code"), said)
 }
 
-/// The same, where it has to end so and to say that.
+/// Runs `tenure` and asserts that it exits with `code` and that its output contains `expected`.
 pub(crate) fn says(bed: &mut Bed, line: &str, code: i32, words: &str) {
     let (ended, said) = tenure(bed, line);
     let lines: Vec<&str> = said.lines().collect();
     figure(format!("$ tenure {line}\n{}", lines[lines.len().saturating_sub(12)..].join("\n")));
-    assert!(ended == code && said.contains(words), "exit code {ended}, and {words:?} was expected");
+    assert!(
+        ended == code && said.contains(words),
+        "expected exit code {code} and output containing {words:?}; the exit code was {ended}"
+    );
 }
 
-/// Writes a file into the cluster's directory, at once. Gives its path.
+/// Atomically writes a file in the cluster's directory, and returns its path.
 pub(crate) fn write(bed: &Bed, name: &str, text: impl ToString) -> String {
     let path = bed.fleet.dir().join(name);
     fs::write(path.with_extension("new"), text.to_string()).expect("it is written");
@@ -40,7 +43,8 @@ pub(crate) fn write(bed: &Bed, name: &str, text: impl ToString) -> String {
     path.display().to_string()
 }
 
-/// A catalog for the feed server's feeds, with the columns `feed_id`, `feed`, `host` and `api_key`.
+/// Returns a catalog document for the feed server's feeds. Its rows have the columns `feed_id`, `feed`, `host` and
+/// `api_key`.
 pub(crate) fn customers(bed: &Bed, from: Value) -> Value {
     let address = format!("${{host}}:${{port|{}}}", bed.server.address().port());
     let columns = json!({ "feed": { "param": "feed" }, "seq": { "at": "/seq", "type": "bigint" } });
@@ -56,13 +60,13 @@ pub(crate) fn customers(bed: &Bed, from: Value) -> Value {
     })
 }
 
-/// The rows of such a catalog, from 1 to that number.
+/// Returns rows 1 to `count` for the `customers` catalog.
 pub(crate) fn rows(bed: &Bed, count: usize) -> Vec<Value> {
     let row = |n: usize| json!({ "feed_id": n, "feed": bed.server.name(n - 1), "host": "127.0.0.1", "api_key": format!("{MARKER}{n}") });
     (1..=count).map(row).collect()
 }
 
-/// Waits until what the API has at that path has these fields. Gives all of it.
+/// Waits until the API's response for `path` has the given field values, and returns the complete response.
 pub(crate) async fn becomes(bed: &mut Bed, path: &str, fields: Value) -> Value {
     let start = Instant::now();
     loop {
@@ -73,18 +77,18 @@ pub(crate) async fn becomes(bed: &mut Bed, path: &str, fields: Value) -> Value {
             figure(format!("{path} has {fields} after {:.1?}", start.elapsed()));
             return view;
         }
-        // A failed wave is told after a minute.
+        // Allow extra time, because a failed wave is only reported after a minute.
         assert!(start.elapsed() < PATIENCE * 2, "{path} never had {fields}: {said}");
         tokio::time::sleep(Duration::from_millis(250)).await;
     }
 }
 
-/// The same of the catalog.
+/// Waits until the `customers` catalog has the given field values, and returns it.
 pub(crate) async fn shows(bed: &mut Bed, fields: Value) -> Value {
     becomes(bed, "/v1/catalogs/customers", fields).await
 }
 
-/// No node's data directory or log has a secret.
+/// Asserts that no node's data directory or log contains a secret in plain text.
 pub(crate) fn assert_sealed(bed: &Bed) {
     let places = bed.fleet.all().map(|node| bed.fleet.plan_of(node)).flat_map(|plan| [&plan.data, &plan.log]);
     let found = Command::new("grep").args(["-rl", MARKER]).args(places).output().expect("grep runs");
@@ -92,7 +96,8 @@ pub(crate) fn assert_sealed(bed: &Bed) {
     figure(format!("grep -r {MARKER} over data directories and logs: nothing"));
 }
 
-/// Runs so many rows out of a file, to which other sources can then be compared.
+/// Applies a catalog of `count` rows from a file and waits until its flows run. Other row sources can then be compared
+/// with it.
 pub(crate) async fn run_from_a_file(bed: &mut Bed, count: usize) {
     let path = write(bed, "rows.json", json!(rows(bed, count)));
     write(bed, "customers.json", customers(bed, json!({ "file": { "path": path } })));
@@ -100,13 +105,13 @@ pub(crate) async fn run_from_a_file(bed: &mut Bed, count: usize) {
     shows(bed, json!({ "running": count })).await;
 }
 
-/// That source would change nothing: it gives the same flows, secrets included.
+/// Asserts that reading the rows from `from` would change nothing: it yields the same flows, including their secrets.
 pub(crate) fn assert_same_rows(bed: &mut Bed, from: Value) {
     write(bed, "other.json", customers(bed, from));
     says(bed, "apply --dry-run -f other.json", 0, " 0 flows to create, 0 to change, 0 to remove, 0 bad rows");
 }
 
-/// That source gives no list, and says why.
+/// Asserts that the rows cannot be read from `from`, and that the error contains `why`.
 pub(crate) fn assert_unreadable(bed: &mut Bed, from: Value, why: &str) {
     write(bed, "other.json", customers(bed, from));
     says(bed, "catalog check other.json", 1, why);

@@ -1,4 +1,5 @@
-//! A cluster that is a data plane, and a control plane with the habits of EDC's.
+//! A cluster configured as a data plane, and a mock control plane that behaves like that of Eclipse Dataspace
+//! Components (EDC).
 
 use std::{
     path::PathBuf,
@@ -17,7 +18,7 @@ use super::{
 pub(crate) const SECRET_PATH: &str = "0123456789abcdef";
 
 pub(crate) struct ControlPlane {
-    /// Of each server: where it is signalled, and where it takes data.
+    /// The signaling URL and the data URL of each server.
     pub(crate) urls: Vec<(String, String)>,
     pub(crate) partner: Partner,
     pub(crate) http: reqwest::Client,
@@ -25,7 +26,8 @@ pub(crate) struct ControlPlane {
     _ports: Ports,
 }
 
-/// `feed-push` sends a feed of the feed server, or receives one; `count-push` counts to `last`, and ends.
+/// The transfer profiles. `feed-push` sends or receives one of the feed server's feeds. `count-push` sends the numbers
+/// up to `last` and then completes.
 const PROFILES: &str = r#"
 [dps.profile.feed-push.send]
 source.tcp = { address = "FEEDS", hello = "SUBSCRIBE {topic} FROM {position}\n" }
@@ -43,13 +45,14 @@ codec.ndjson.position = "/seq"
 command = ["/bin/sh", "-c", 'read at last; seq $((at + 1)) $last | sed "s/.*/{\"seq\":&}/"']
 "#;
 
-/// Unless `is_registered`, notifications go where messages say.
+/// Starts a data plane with the given node roles. If `is_registered`, notifications go to the configured control plane;
+/// otherwise they go to the address given in each message.
 pub(crate) async fn data_plane(roles: &[&str], feeds: &FeedPlan, is_registered: bool) -> (Bed, ControlPlane) {
     let nodes = Vec::from_iter(roles.iter().map(|role| (*role, env!("CARGO_BIN_EXE_tenure").into())));
     data_plane_of(&nodes, feeds, is_registered).await
 }
 
-/// The same with the role and the binary of each node.
+/// Like `data_plane`, but with a role and a binary for each node.
 pub(crate) async fn data_plane_of(
     nodes: &[(&str, PathBuf)],
     feeds: &FeedPlan,
@@ -80,7 +83,8 @@ pub(crate) async fn data_plane_of(
 }
 
 impl ControlPlane {
-    /// As RC4 writes it. The data goes to the partner, under the transfer's id.
+    /// Returns a start message in the format of RC4 of the signaling specification. The data is sent to the mock
+    /// partner, with the transfer's ID as the path.
     pub(crate) fn start_message(&self, id: &str, topic: &str) -> Value {
         let properties = json!([
             { "@type": "EndpointProperty", "name": "https://w3id.org/edc/v0.0.1/ns/authorization", "value": "MARKER" },
@@ -95,7 +99,8 @@ impl ControlPlane {
         })
     }
 
-    /// Begins at that server. Every answer is final; without one, the next server is called.
+    /// Sends a request to server `first`, moving on to the next server whenever there is no response. Any response is
+    /// final, whatever its status.
     pub(crate) async fn call(&self, first: usize, path: &str, message: &Value) -> (u16, Value) {
         let start = Instant::now();
         for (url, _) in
@@ -111,7 +116,7 @@ impl ControlPlane {
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        panic!("nobody answers {path}");
+        panic!("no server responded to {path}");
     }
 
     pub(crate) async fn ok(&self, first: usize, path: &str, message: &Value) -> Value {
@@ -120,7 +125,7 @@ impl ControlPlane {
         answer
     }
 
-    /// Sends a new message that says nothing more. Gives the state that it is answered with.
+    /// Sends `verb` for a transfer, in a message that holds only a new message ID. Returns the state in the response.
     pub(crate) async fn tell(&self, first: usize, id: &str, verb: &str) -> Value {
         let message = json!({ "messageId": self.messages.fetch_add(1, Relaxed).to_string() });
         self.ok(first, &format!("{id}/{verb}"), &message).await["state"].take()

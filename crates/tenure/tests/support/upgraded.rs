@@ -1,4 +1,4 @@
-//! A node of this release, started on what release 0.2.0 stored. `released/0.2.0/README.md` describes the fixtures.
+//! Starts a node of this release on data that release 0.2.0 stored. `released/0.2.0/README.md` describes the fixtures.
 
 use std::{
     fs,
@@ -96,7 +96,7 @@ pub(crate) async fn get(api: &Api, path: &str) -> Value {
     serde_json::from_str(&api.call(Method::GET, path, None).await.expect("a response")).expect("JSON")
 }
 
-/// The node, and the receiver of its HTTP sinks.
+/// A node started on an earlier release's data, and the receiver for its HTTP sinks.
 pub(crate) struct Upgraded {
     pub(crate) fleet: Fleet,
     receiver: Partner,
@@ -108,7 +108,7 @@ impl Upgraded {
     /// Starts the node in a directory from [`unpack`]. The catalog's file is missing there, so the flows and their
     /// secrets can only come from the store.
     pub(crate) async fn start(dir: tempfile::TempDir, env: &[(String, String)]) -> Upgraded {
-        // The addresses are fixed. Binding this one first makes it a lock on the others, for tests that run at once.
+        // The addresses are fixed. Binding this one first acts as a lock on the others when tests run concurrently.
         let start = Instant::now();
         let listener = loop {
             match TcpListener::bind(RECEIVER).await {

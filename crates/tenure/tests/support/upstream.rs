@@ -16,7 +16,7 @@ use tokio_tungstenite::tungstenite::{WebSocket, handshake::derive_accept_key, pr
 
 use super::cluster::PATIENCE;
 
-/// What a connection has sent first, and when.
+/// The first line or HTTP head that each connection sent, with the time at which it arrived.
 type Requests = Arc<Mutex<Vec<(Instant, String)>>>;
 
 pub(crate) struct Upstream {
@@ -25,9 +25,9 @@ pub(crate) struct Upstream {
     is_stopped: Arc<AtomicBool>,
 }
 
-/// One connection. Errors are ignored, because the node may close it at any time.
+/// One connection from the node. I/O errors are ignored, because the node may close it at any time.
 pub(crate) struct Client {
-    /// The first one is 0.
+    /// The index of this connection, starting at 0.
     pub(crate) number: usize,
     stream: BufReader<TcpStream>,
     requests: Requests,
@@ -55,13 +55,13 @@ impl Upstream {
         upstream
     }
 
-    /// One that sends this text on each connection, and keeps the connection open.
+    /// Starts an upstream that sends `text` on each connection and then keeps the connection open.
     pub(crate) fn sending(text: impl Into<String>) -> Upstream {
         let text = text.into();
         Upstream::start(move |mut client| client.send(&text).wait())
     }
 
-    /// A source that sends `FROM` and its position.
+    /// Returns a TCP source for this upstream, whose hello is `FROM` followed by the position.
     pub(crate) fn tcp(&self) -> Value {
         json!({ "tcp": { "address": self.address.to_string(), "hello": "FROM {position|0}\n" } })
     }
@@ -70,7 +70,7 @@ impl Upstream {
         format!("{scheme}://{}/", self.address)
     }
 
-    /// The first line or the head of each connection.
+    /// Returns the first line or HTTP head that each connection sent.
     pub(crate) fn requests(&self) -> Vec<String> {
         self.requests.lock().expect("no script has panicked").iter().map(|(_, text)| text.clone()).collect()
     }
@@ -99,12 +99,12 @@ impl Client {
         self.read_until("\n")
     }
 
-    /// The position in the hello of [`Upstream::tcp`].
+    /// Reads the hello of an [`Upstream::tcp`] source and returns the position in it.
     pub(crate) fn position(&mut self) -> u64 {
         self.line().trim_start_matches("FROM ").trim().parse().unwrap_or_default()
     }
 
-    /// Reads an HTTP request. Returns its head.
+    /// Reads an HTTP request and returns its request line and headers.
     pub(crate) fn request(&mut self) -> String {
         let head = self.read_until("\r\n\r\n");
         let length = header(&head, "content-length").and_then(|it| it.parse().ok()).unwrap_or(0);
@@ -123,7 +123,7 @@ impl Client {
         self.send(format!("HTTP/1.1 {head}\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n")).send(body);
     }
 
-    /// Accepts the WebSocket that `request` asks for, with further header lines.
+    /// Accepts the WebSocket upgrade in `request`, adding the header lines `headers` to the response.
     pub(crate) fn upgrade(mut self, request: &str, headers: &str) -> WebSocket<TcpStream> {
         let accept = derive_accept_key(header(request, "sec-websocket-key").unwrap_or_default().as_bytes());
         self.send("HTTP/1.1 101 Switching Protocols\r\nupgrade: websocket\r\nconnection: upgrade\r\n");

@@ -1,4 +1,5 @@
-//! A node on a processor that others use up trades its loud flows for quiet ones.
+//! Tests load-based rebalancing: a node whose CPU is used up by other processes swaps its high-traffic flows for
+//! low-traffic ones.
 
 use std::{
     collections::BTreeSet,
@@ -17,7 +18,7 @@ use crate::support::cluster::{self, Bed, PATIENCE, figure, until};
 const ROUND: Duration = Duration::from_secs(2);
 const FLOWS: usize = 12;
 
-/// Three nodes with four flows each, and those of one node are loud.
+/// A cluster of three nodes with four flows each, in which one node has all the high-traffic flows.
 struct Uneven {
     bed: Bed,
     node: usize,
@@ -27,7 +28,7 @@ struct Uneven {
 }
 
 impl Uneven {
-    /// The first node has the office.
+    /// Starts the cluster with the high-traffic flows on `node`. Node 0 is the coordinator.
     async fn loud_on(node: usize) -> Uneven {
         let mut bed =
             Bed::with_arguments(&["all"; 3], &["--trade-every", "2s"], &FeedPlan { rate: 1.0, ..FeedPlan::new(FLOWS) })
@@ -51,7 +52,8 @@ impl Uneven {
         page["nodes"].as_array().unwrap().iter().map(|node| node["busy_percent"].as_u64()).collect()
     }
 
-    /// Pins the loud node to one processor, and puts one more busy process there unless the node is busy already.
+    /// Pins the node with the high-traffic flows to one CPU core. Unless the node is already at least 90 % busy, starts
+    /// another busy process on that core.
     async fn crowd(&mut self, since: Instant) {
         assert!(since.elapsed() < PATIENCE, "{:?}", self.busy().await);
         let status = std::fs::read_to_string("/proc/self/status").unwrap();
@@ -86,7 +88,7 @@ impl Uneven {
         self.others.clear();
         self.bed.even().await;
         let gone = self.gone().await.remove(0);
-        assert!(self.says(&format!("flow why {gone}")).contains(&format!("trade, n{} was busy", self.node + 1)));
+        assert!(self.says(&format!("flow why {gone}")).contains(&format!("swap, n{} was busy", self.node + 1)));
         gone
     }
 
@@ -147,7 +149,7 @@ async fn at_rest_nothing_moves_however_uneven_the_work_is() {
     let ours = Vec::from_iter(
         compared.lines().nth(2).unwrap().split(' ').filter_map(|word| word.parse().ok().map(f64::round)),
     );
-    assert_eq!(ours, [1.0, 3.0, 4.0, 3.0], "even weights, all data on one of three, and no needless move");
+    assert_eq!(ours, [1.0, 3.0, 4.0, 3.0], "even weights, all traffic on one of three nodes, and no unnecessary move");
 }
 
 mod release_0_1_0 {
@@ -171,7 +173,7 @@ mod release_0_1_0 {
         let traded = cluster.is_relieved().await;
         cluster.bed.start(old).await;
         let api = cluster.bed.fleet.api(old);
-        until("it knows why", PATIENCE, async || {
+        until("the older node shows the cause of the move", PATIENCE, async || {
             api.flow(&traded).await.is_ok_and(|it| it.to_string().contains("balance, n2 had more"))
         })
         .await;

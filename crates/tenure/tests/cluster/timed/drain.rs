@@ -1,5 +1,5 @@
-//! SIGTERM to one node of three with 1,000 feeds: it hands everything over and exits with 0; the
-//! time without a reader per moved feed is short. Again with the raft leader.
+//! Sends SIGTERM to one of three nodes that run up to 1,000 feeds. The node must hand over all its flows and exit with
+//! 0, and each moved feed may only briefly have no reader. The test runs for an ordinary node and for the Raft leader.
 
 use std::time::{Duration, Instant};
 
@@ -9,7 +9,7 @@ use tenure_testbed::size::size;
 
 use crate::support::cluster::{Bed, PATIENCE, Part, figure};
 
-/// For 99 of 100 moved feeds.
+/// Maximum 99th percentile of the time that a moved feed has no reader.
 const ALLOWED: Duration = Duration::from_millis(500);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

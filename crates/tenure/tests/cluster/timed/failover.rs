@@ -1,5 +1,5 @@
-//! Whoever is killed, every feed has a reader again in time, nothing is lost, nothing is doubled, and nobody else is
-//! disturbed.
+//! Tests failover. Whichever node is killed, its feeds get a new reader in time, no record is lost or duplicated, and
+//! flows on other nodes are not disturbed.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -23,7 +23,7 @@ async fn feeds_of_a_killed_node_are_read_again_in_time_and_nothing_is_lost_or_do
     bed.close(&all).await;
 }
 
-/// Sessions last so long here that whoever waited for one would fail the test.
+/// The session TTL is so long here that the test times out if failover waits for a session to expire.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dead_process_is_not_waited_for_but_by_feeds_that_must_have_one_reader() {
     const FEEDS: usize = 40;
@@ -43,7 +43,7 @@ async fn a_dead_process_is_not_waited_for_but_by_feeds_that_must_have_one_reader
     let mut waiting = BTreeSet::new();
     for (node, what) in [(3, "the worker"), (bed.pick(Part::Leader).await.0, "the leader")] {
         let before = bed.even().await;
-        // Every server has to have heard and reached a node before it can find it gone.
+        // A server can only detect a node's failure after it has exchanged messages with that node in both directions.
         sleep(CALM).await;
         let victims = bed.of(&before, node);
         let killed = bed.kill(node);
@@ -52,7 +52,7 @@ async fn a_dead_process_is_not_waited_for_but_by_feeds_that_must_have_one_reader
         assert!(!waiting.is_empty() && !victims.is_subset(&strict), "{what} has feeds of both kinds: {victims:?}");
         bed.all_read(FEEDS - waiting.len()).await;
         sleep(CALM).await;
-        assert_eq!(bed.server.read_now(), FEEDS - waiting.len(), "a feed with one reader waits for the session");
+        assert_eq!(bed.server.read_now(), FEEDS - waiting.len(), "strict flows wait for the session to expire");
         let state = |node: &tenure_fleet::client::NodeInfo| (node.name.clone(), node.state.clone());
         let states: Vec<_> = bed.fleet.nodes().await.expect("nodes").iter().map(state).collect();
         assert!(states.contains(&(bed.fleet.name(node).to_owned(), "suspected".to_owned())), "{states:?}");
@@ -69,7 +69,7 @@ async fn lose(bed: &mut Bed, part: Part, node: usize, led: bool, feeds: usize) {
     let killed = bed.kill(node);
     bed.seen_gone(&victims, killed).await;
     bed.all_read(feeds).await;
-    // Long enough to see others being disturbed, if they are.
+    // Wait long enough for any disturbance of other flows to show.
     sleep(CALM).await;
     let gaps = bed.server.report().gaps_between(killed, bed.server.now());
     let bound = TTL + Duration::from_secs(if led { 3 } else { 2 });
@@ -79,7 +79,11 @@ async fn lose(bed: &mut Bed, part: Part, node: usize, led: bool, feeds: usize) {
     assert_eq!(bed.left_since(killed), victims, "only the dead node's feeds lost their reader");
     let after = bed.flows().await;
     for (id, flow) in before.iter().filter(|(id, _)| !victims.contains(*id)) {
-        assert_eq!((&flow.node, &flow.token), (&after[id].node, &after[id].token), "{id} was not to be touched");
+        assert_eq!(
+            (&flow.node, &flow.token),
+            (&after[id].node, &after[id].token),
+            "{id} must not be moved or restarted"
+        );
     }
 }
 
@@ -104,7 +108,7 @@ async fn come_back(bed: &mut Bed, node: usize) {
     figure(format!("{name} is back: {fewest} flows moved, the minimum; {gaps}"));
 }
 
-/// How many flows each node has, the one that comes back (with none) included.
+/// Returns the number of flows on each node, including the returning node `back`, which has none.
 fn counts_with(
     bed: &mut Bed,
     flows: &std::collections::BTreeMap<String, tenure_fleet::client::FlowInfo>,

@@ -1,4 +1,5 @@
-//! A fourth node joins three: exactly the minimum number of flows moves, none twice.
+//! When a fourth node joins a cluster of three, exactly the minimum number of flows must move, and no flow may move
+//! twice.
 
 use tenure_fleet::feeds::FeedPlan;
 use tenure_testbed::size::size;

@@ -1,4 +1,4 @@
-//! Tests that measure failover times or load. `cargo xtask test` runs them one at a time, with nothing beside them.
+//! Tests that measure failover times or load. `cargo xtask test` runs them one at a time, with no other tests running.
 
 mod busy;
 mod demo;

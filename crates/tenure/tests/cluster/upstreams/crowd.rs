@@ -1,4 +1,4 @@
-//! Hundreds of flows to one host that counts connections.
+//! Tests many flows that connect to one host which limits the rate of new connections.
 
 use std::{
     collections::BTreeMap,
@@ -22,7 +22,7 @@ use tokio::{
 use super::host::{Peer, open};
 use crate::support::cluster::{Bed, PATIENCE, figure, until};
 
-/// Eight a second, and bursts of twenty.
+/// A token bucket that allows eight connections per second, with bursts of twenty.
 struct Bucket {
     tokens: f64,
     at: Instant,
@@ -42,11 +42,11 @@ impl Bucket {
 #[derive(Clone)]
 struct Host {
     bucket: Arc<Mutex<Bucket>>,
-    /// Lets everybody in until then.
+    /// Whether the rate limit is enforced. Until this is set, every connection is accepted.
     is_strict: Arc<AtomicBool>,
     refused: Arc<AtomicU64>,
     open: Arc<AtomicU64>,
-    /// Each change closes all connections.
+    /// Sending on this channel closes all connections.
     closing: watch::Sender<()>,
 }
 
@@ -76,7 +76,8 @@ impl Host {
         (port, held)
     }
 
-    /// Closes all connections at once; says how many were refused until as many were back, and how long that took.
+    /// Closes all connections at once and waits until all flows have reconnected. Returns the number of refused
+    /// connections and the time taken.
     async fn close_all(&self, flows: u64) -> (u64, Duration) {
         self.is_strict.store(true, Ordering::Relaxed);
         let (start, refused) = (Instant::now(), self.refused.load(Ordering::Relaxed));
@@ -91,7 +92,8 @@ impl Host {
     }
 }
 
-/// Gives how many were refused, and how long it took until all were back.
+/// Disconnects all flows, with an optional `connection-limits` setting on the node. Returns the number of refused
+/// connections and the time until all flows had reconnected.
 async fn come_back(limit: Option<&str>, dir: &Path) -> (u64, Duration) {
     let flows = setting("TENURE_TEST_CROWD", 100) as u64;
     let (port, host) = Host::open().await;
@@ -111,7 +113,7 @@ async fn come_back(limit: Option<&str>, dir: &Path) -> (u64, Duration) {
     assert_eq!(applied.applied, flows, "{:?}", applied.outcomes.first());
     host.all_open(flows).await;
     let api = bed.api();
-    // Those that wait say for what.
+    // Flows that are waiting for their turn to connect must report the reason `paced`.
     let told = async {
         loop {
             let flows = api.flows().await.unwrap_or_default();

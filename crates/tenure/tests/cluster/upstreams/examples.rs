@@ -1,5 +1,5 @@
-//! The documents in `examples/feeds`, each against a server that keeps its feed's rules: nothing is lost, nobody is
-//! banned.
+//! Runs each document in `examples/feeds` against a mock server that enforces the real feed's rules. No record may be
+//! lost and no client may be banned.
 
 use std::{fs, path::Path, sync::Arc};
 
@@ -12,7 +12,8 @@ use super::{
 };
 use crate::support::cluster::{Bed, PATIENCE, figure, until};
 
-/// A document, what names it, the column that numbers its records, and its feed.
+/// An example flow document, with its sink table, the column that numbers its records, and the log of its mock
+/// upstream.
 struct Example {
     document: Value,
     table: &'static str,
@@ -20,7 +21,7 @@ struct Example {
     book: Arc<Book>,
 }
 
-/// The document as it stands, but for where its feed is and how long an hour is.
+/// Loads an example document with some text replaced, to point it at the mock server and to shorten its intervals.
 fn example(name: &str, changes: &[(&str, String)]) -> Value {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples/feeds").join(name);
     let mut text = fs::read_to_string(path).expect("an example");
@@ -103,7 +104,7 @@ async fn the_examples_keep_their_feeds_rules_and_lose_nothing() {
             let row = database.query_one(&sql, &[]).await.ok()?;
             Some([0, 1, 2, 3].map(|at| row.get::<_, Option<i64>>(at)))
         };
-        until(&format!("{table} has all"), PATIENCE, || async {
+        until(&format!("{table} has all records"), PATIENCE, || async {
             assert_eq!(book.broken(), [""; 0], "{table}");
             found().await.is_some_and(|[count, ..]| count >= Some(RECORDS as i64))
         })
@@ -111,7 +112,7 @@ async fn the_examples_keep_their_feeds_rules_and_lose_nothing() {
         let all = RECORDS as i64;
         assert_eq!(found().await, Some([all, all, 1, all].map(Some)), "{table}: each once");
         let connections = book.connections.load(std::sync::atomic::Ordering::Relaxed);
-        assert!(connections > 1, "{table}: its connection was closed now and then");
+        assert!(connections > 1, "{table}: the flow had to reconnect");
         figure(format!("{}: {all} records on {connections} connections, each once; no rule broken", document["id"]));
     }
 }

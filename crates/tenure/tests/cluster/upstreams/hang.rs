@@ -1,4 +1,4 @@
-//! An upstream that hangs without closing.
+//! Tests an upstream that stops sending without closing the connection.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -37,7 +37,7 @@ async fn an_upstream_that_hangs_after_one_record_is_left_and_called_again() {
     };
     until("the first record is stored", PATIENCE, || async { rows().await == 1 }).await;
     let start = Instant::now();
-    until("the flow says that it is quiet", PATIENCE, || async {
+    until("the flow reports that its feed is quiet", PATIENCE, || async {
         api.flow("hangs").await.is_ok_and(|flow| flow["reason"]["code"] == "quiet")
     })
     .await;
@@ -47,5 +47,5 @@ async fn an_upstream_that_hangs_after_one_record_is_left_and_called_again() {
     until("data flows again", PATIENCE, || async { rows().await == 2 }).await;
     let after = start.elapsed();
     figure(format!("data flows again {after:.1?} after the last record"));
-    assert!(after > Duration::from_secs(3), "the first connection had its time");
+    assert!(after > Duration::from_secs(3), "the first connection was not closed early");
 }

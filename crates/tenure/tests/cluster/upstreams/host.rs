@@ -1,4 +1,5 @@
-//! What all upstreams here have in common: a port, a book of what they sent, and a memory for who broke their rules.
+//! Shared code for the mock upstreams: a listener, a count of the records sent, and a list of the rules that clients
+//! broke.
 
 use std::{
     fmt::Display,
@@ -25,14 +26,14 @@ use tokio_tungstenite::{
     },
 };
 
-/// Who does not speak in time is gone.
+/// Maximum time to wait for the client's next message.
 const IN_TIME: Duration = Duration::from_secs(5);
 
-/// Why a connection is over.
+/// The reason that a connection ended early.
 pub(crate) enum Over {
-    /// The client broke this rule. It is banned.
+    /// The client broke the given rule, and is banned.
     Rule(String),
-    /// Nobody is there any more.
+    /// The client disconnected.
     Gone,
 }
 
@@ -42,12 +43,12 @@ impl<E: std::error::Error> From<E> for Over {
     }
 }
 
-/// A rule, and whether it was kept.
+/// Returns a rule violation described by `what` unless `is_kept` is true.
 pub(crate) fn rule(is_kept: bool, what: impl Display) -> Result<(), Over> {
     if is_kept { Ok(()) } else { Err(Over::Rule(what.to_string())) }
 }
 
-/// What an upstream has sent, and to whom.
+/// A mock upstream's record of its connections, the records it sent and the rules that clients broke.
 #[derive(Default)]
 pub(crate) struct Book {
     sent: AtomicU64,
@@ -57,24 +58,25 @@ pub(crate) struct Book {
 }
 
 impl Book {
-    /// The number of the next record, counted from 1; none if there is to be no other.
+    /// Returns the number of the next record, counting from 1, or `None` once `of` records have been sent.
     pub(crate) fn next(&self, of: u64) -> Option<u64> {
         let next = self.sent.load(Ordering::Relaxed) + 1;
         (next <= of).then(|| self.sent.fetch_add(1, Ordering::Relaxed) + 1)
     }
 
-    /// How many records were sent.
+    /// Returns the number of records sent.
     pub(crate) fn sent(&self) -> u64 {
         self.sent.load(Ordering::Relaxed)
     }
 
-    /// The rules that were broken.
+    /// Returns the rules that clients have broken.
     pub(crate) fn broken(&self) -> Vec<String> {
         self.broken.lock().expect("nobody panicked").clone()
     }
 }
 
-/// Opens a port where each visitor is served by `serve`, unless one was banned before. Ends with the runtime.
+/// Listens on a free port and runs `serve` for each connection. Once a rule has been broken, new connections are
+/// dropped. The listener runs until the runtime shuts down.
 pub(crate) async fn open<F, V>(serve: F) -> (u16, Arc<Book>)
 where
     F: Fn(TcpStream, Arc<Book>) -> V + Send + 'static,
@@ -103,54 +105,54 @@ where
     (port, held)
 }
 
-/// The client of a WebSocket, as its server sees it.
+/// The server's end of a WebSocket connection.
 pub(crate) struct Peer(pub(crate) WebSocketStream<TcpStream>);
 
 impl Peer {
-    /// Greets a client that asks for this path.
+    /// Accepts the WebSocket handshake. Requesting any path other than `path` breaks a rule.
     pub(crate) async fn greet(stream: TcpStream, path: &str) -> Result<Peer, Over> {
         let mut asked = String::new();
-        #[allow(clippy::result_large_err, reason = "the library's type")]
+        #[allow(clippy::result_large_err, reason = "the library requires this error type")]
         let see = |request: &Request, response: Response| {
             asked = request.uri().to_string();
             Ok(response)
         };
         let socket = accept_hdr_async(stream, see).await?;
-        rule(asked == path, format!("asked for {asked}"))?;
+        rule(asked == path, format!("requested the path {asked}"))?;
         Ok(Peer(socket))
     }
 
-    /// What the client says next, in time.
+    /// Returns the client's next text message, which must arrive within `READ_TIMEOUT`.
     pub(crate) async fn text(&mut self) -> Result<String, Over> {
         loop {
             match timeout(IN_TIME, self.0.next()).await {
                 Ok(Some(Ok(Message::Text(text)))) => return Ok(text.to_string()),
                 Ok(Some(Ok(Message::Ping(_) | Message::Pong(_)))) => (),
-                Ok(Some(Ok(other))) if !other.is_close() => return Err(Over::Rule(format!("said {other:?}"))),
+                Ok(Some(Ok(other))) if !other.is_close() => return Err(Over::Rule(format!("sent {other:?}"))),
                 Ok(_) => return Err(Over::Gone),
-                Err(_) => return Err(Over::Rule("said nothing in time".to_owned())),
+                Err(_) => return Err(Over::Rule("sent nothing in time".to_owned())),
             }
         }
     }
 
-    /// The same, which must be JSON.
+    /// Returns the client's next text message, which must be valid JSON.
     pub(crate) async fn json(&mut self) -> Result<Value, Over> {
         let text = self.text().await?;
-        serde_json::from_str(&text).map_err(|error| Over::Rule(format!("said {text}: {error}")))
+        serde_json::from_str(&text).map_err(|error| Over::Rule(format!("sent {text}: {error}")))
     }
 
     pub(crate) async fn say(&mut self, what: Value) -> Result<(), Over> {
         Ok(self.0.send(Message::text(what.to_string())).await?)
     }
 
-    /// Says goodbye, and waits until the client has heard it.
+    /// Sends a close frame and waits for the client to close the connection.
     pub(crate) async fn leave(mut self) -> Result<(), Over> {
         self.0.close(Some(CloseFrame { code: CloseCode::Away, reason: "".into() })).await?;
         while self.0.next().await.is_some_and(|said| said.is_ok()) {}
         Ok(())
     }
 
-    /// Stays as long as the client does.
+    /// Keeps the connection open until the client closes it.
     pub(crate) async fn stay(mut self) -> Result<(), Over> {
         while self.0.next().await.is_some_and(|said| said.is_ok()) {}
         Ok(())

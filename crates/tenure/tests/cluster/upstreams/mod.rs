@@ -1,4 +1,4 @@
-//! Upstreams that have rules, and a node that keeps them.
+//! Tests that a node follows the protocol rules and rate limits of its upstreams.
 
 mod crowd;
 mod examples;

@@ -1,4 +1,5 @@
-//! Five feeds by the rules that they publish. Where a rule is about hours or minutes, it is about moments here.
+//! Mocks of five real feeds that enforce the feeds' published rules. Time limits of hours or minutes are shortened to
+//! seconds or less.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -22,15 +23,15 @@ use tokio_tungstenite::tungstenite::Message;
 
 use super::host::{Book, Over, Peer, rule};
 
-/// How many records each feed has.
+/// Number of records in each feed.
 pub(crate) const RECORDS: u64 = 200;
-/// What the documents' secrets are.
+/// The value of every secret in the example documents.
 pub(crate) const SECRET: &str = "a \"quoted\" secret";
-/// So many records come on one connection of a feed that counts them. Then it closes.
+/// Number of records after which the feeds that count records close a connection.
 const VISIT: u64 = 60;
 const SOON: Duration = Duration::from_millis(5);
 
-/// Raw trades are for those who have logged in; whoever does not answer a test request is cut off.
+/// A mock of Deribit. Raw trades require a login, and a client that does not respond to a test request is disconnected.
 pub(crate) async fn deribit(stream: TcpStream, book: Arc<Book>) -> Result<(), Over> {
     let mut peer = Peer::greet(stream, "/ws/api/v2").await?;
     let mut asks = async |method: &str, result: Value| -> Result<Value, Over> {
@@ -70,24 +71,24 @@ pub(crate) async fn deribit(stream: TcpStream, book: Arc<Book>) -> Result<(), Ov
     Ok(())
 }
 
-/// A connection on which the client says nothing for two minutes (here: seconds) is closed.
+/// A mock of Upbit, which closes a connection if the client sends nothing for two minutes (two seconds here).
 pub(crate) async fn upbit(stream: TcpStream, book: Arc<Book>) -> Result<(), Over> {
     let mut peer = Peer::greet(stream, "/websocket/v1").await?;
     let asked = peer.json().await?;
-    rule(asked[0]["ticket"].is_string() && asked[1]["codes"] == json!(["SGD-BTC"]), format!("asked for {asked}"))?;
+    rule(asked[0]["ticket"].is_string() && asked[1]["codes"] == json!(["SGD-BTC"]), format!("requested {asked}"))?;
     let (start, mut heard) = (Instant::now(), Instant::now());
-    // Long enough that a client which says nothing is found out.
+    // Keep the connection open long enough to detect a client that sends nothing.
     while start.elapsed() < Duration::from_secs(3) || book.sent() == RECORDS {
         match timeout(SOON * 4, peer.0.next()).await {
             Ok(Some(Ok(Message::Text(text)))) => {
-                rule(text.as_str() == "PING", format!("said {text}"))?;
+                rule(text.as_str() == "PING", format!("sent {text}"))?;
                 heard = Instant::now();
                 peer.say(json!({ "status": "UP" })).await?;
             }
             Ok(Some(Ok(Message::Ping(_)))) => heard = Instant::now(),
             Ok(Some(Ok(_))) => (),
             Ok(_) => return Ok(()),
-            Err(_) => rule(heard.elapsed() < Duration::from_secs(2), "said nothing for two minutes")?,
+            Err(_) => rule(heard.elapsed() < Duration::from_secs(2), "sent nothing for two minutes")?,
         }
         let Some(id) = book.next(RECORDS) else { continue };
         let trade = json!({ "type": "trade", "code": "SGD-BTC", "trade_price": 81000.0, "trade_volume": 0.25,
@@ -97,7 +98,7 @@ pub(crate) async fn upbit(stream: TcpStream, book: Arc<Book>) -> Result<(), Over
     peer.leave().await
 }
 
-/// Everything is an array. A second connection with the same key is one too many.
+/// A mock of Massive. Every message is a JSON array, and only one connection per API key is allowed.
 pub(crate) async fn massive(stream: TcpStream, book: Arc<Book>) -> Result<(), Over> {
     rule(book.readers.load(Ordering::Relaxed) <= 1, "a second connection")?;
     let mut peer = Peer::greet(stream, "/stocks").await?;
@@ -125,8 +126,8 @@ pub(crate) async fn massive(stream: TcpStream, book: Arc<Book>) -> Result<(), Ov
     Ok(())
 }
 
-/// Pings come every 20 seconds and are answered within a minute, the client says little else, and every connection
-/// ends after 24 hours (here: one second).
+/// A mock of Binance. The real feed pings every 20 seconds and requires a pong within a minute, limits other messages
+/// from the client, and closes every connection after 24 hours (one second here).
 pub(crate) async fn binance(stream: TcpStream, book: Arc<Book>) -> Result<(), Over> {
     rule(book.connections.load(Ordering::Relaxed) <= 300, "300 connections within five minutes")?;
     let mut peer = Peer::greet(stream, "/ws/btcusdt@trade").await?;
@@ -142,7 +143,7 @@ pub(crate) async fn binance(stream: TcpStream, book: Arc<Book>) -> Result<(), Ov
                 asked = None;
             }
             Ok(Some(Ok(Message::Close(_))) | Some(Err(_)) | None) => return Ok(()),
-            Ok(Some(Ok(other))) => return Err(Over::Rule(format!("said {other:?}"))),
+            Ok(Some(Ok(other))) => return Err(Over::Rule(format!("sent {other:?}"))),
             Err(_) => rule(asked.is_none_or(|at| at.elapsed() < Duration::from_secs(3)), "no pong")?,
         }
         let Some(id) = book.next(RECORDS) else { continue };
@@ -154,7 +155,7 @@ pub(crate) async fn binance(stream: TcpStream, book: Arc<Book>) -> Result<(), Ov
     peer.leave().await
 }
 
-/// Lines of JSON over TLS, for clients with a certificate that have logged in.
+/// A mock of Betfair, which sends lines of JSON over TLS and requires a client certificate and a login.
 pub(crate) async fn betfair(acceptor: TlsAcceptor, stream: TcpStream, book: Arc<Book>) -> Result<(), Over> {
     let stream = acceptor.accept(stream).await.map_err(|error| Over::Rule(format!("TLS: {error}")))?;
     let mut stream = BufReader::new(stream);
@@ -167,7 +168,7 @@ pub(crate) async fn betfair(acceptor: TlsAcceptor, stream: TcpStream, book: Arc<
     rule(is_right, "a wrong login")?;
     stream.write_all(success(&login["id"]).as_bytes()).await?;
     let wanted = asked(&mut stream).await?;
-    rule(wanted["op"] == "marketSubscription" && wanted["marketFilter"].is_object(), format!("asked for {wanted}"))?;
+    rule(wanted["op"] == "marketSubscription" && wanted["marketFilter"].is_object(), format!("requested {wanted}"))?;
     stream.write_all(success(&wanted["id"]).as_bytes()).await?;
     for number in 1..=VISIT {
         let Some(id) = book.next(RECORDS) else { break };
@@ -186,16 +187,17 @@ pub(crate) async fn betfair(acceptor: TlsAcceptor, stream: TcpStream, book: Arc<
     Ok(stream.shutdown().await?)
 }
 
-/// The next line, which ends as the protocol has it.
+/// Reads the client's next line of JSON, which must end in CRLF.
 async fn asked(stream: &mut (impl AsyncBufReadExt + AsyncRead + Unpin)) -> Result<Value, Over> {
     let mut line = String::new();
     let read = timeout(Duration::from_secs(15), stream.read_line(&mut line)).await;
-    read.map_err(|_| Over::Rule("said nothing in time".to_owned()))??;
-    rule(line.ends_with("\r\n"), format!("{line:?} has no end"))?;
-    serde_json::from_str(&line).map_err(|error| Over::Rule(format!("said {line}: {error}")))
+    read.map_err(|_| Over::Rule("sent nothing in time".to_owned()))??;
+    rule(line.ends_with("\r\n"), format!("{line:?} does not end in CRLF"))?;
+    serde_json::from_str(&line).map_err(|error| Over::Rule(format!("sent {line}: {error}")))
 }
 
-/// A server that asks for certificates, and in PEM: whom to trust, and a client's certificate with its key.
+/// Returns a TLS acceptor that requires client certificates, the CA certificate in PEM, and a client certificate with
+/// its key in PEM.
 pub(crate) fn with_certificates() -> (TlsAcceptor, String, String) {
     let mut authority = rcgen::CertificateParams::new(Vec::new()).expect("parameters");
     authority.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);

@@ -1,4 +1,4 @@
-//! Feeds of which nothing is stored, or not everything, though all seems well.
+//! Tests flows that look healthy but store only some of their feed's records, or none. Each must report why.
 
 use std::time::Duration;
 
@@ -9,14 +9,14 @@ use tokio::{io::AsyncWriteExt, time::sleep};
 use super::host::open;
 use crate::support::cluster::{Bed, PATIENCE, figure, until};
 
-/// What a feed says, over and over.
+/// Generates the text of a feed's `n`th write.
 type Says = fn(u64) -> String;
 
 const FEEDS: [(&str, Says, &str, &str); 4] = [
     ("twice", |n| format!("{{\"n\":{n}}}\n{{\"n\":{n},\"other\":1}}\n"), "notice", "differs for each record"),
     ("anew", |n| format!("{{\"n\":{}}}\n", if n < 9 { n } else { n % 5 }), "counts_anew", "positions went back"),
-    ("endless", |n| format!("{{\"n\":{n}}} "), "quiet", "one record that does not end"),
-    ("unwanted", |n| format!("{{\"n\":{n},\"type\":\"Trade\"}}\n"), "notice", "`where` has left out every record"),
+    ("endless", |n| format!("{{\"n\":{n}}} "), "quiet", "the current record has been incomplete"),
+    ("unwanted", |n| format!("{{\"n\":{n},\"type\":\"Trade\"}}\n"), "notice", "`where` has filtered out every record"),
 ];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -48,7 +48,7 @@ async fn a_flow_that_stores_nothing_or_not_all_says_what_its_feed_does() {
             let detail = flow["reason"]["detail"].as_str().unwrap_or_default().to_owned();
             (flow["state"] == "running" && flow["reason"]["code"] == code && detail.contains(words)).then_some(detail)
         };
-        until(&format!("{id} says why"), PATIENCE, || async { says().await.is_some() }).await;
+        until(&format!("{id} reports the reason"), PATIENCE, || async { says().await.is_some() }).await;
         figure(format!("{id}: {code}, {}", says().await.unwrap_or_default()));
     }
 }
