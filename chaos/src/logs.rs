@@ -8,11 +8,11 @@ use crate::testbed::Testbed;
 const EXPECTED: [&str; 4] = [
     // A full disk, a failed sync.
     "could not be written durably",
-    "this node cannot go on",
+    "this node cannot continue",
     // The next life of a node whose former session nobody could end.
-    "another process holds this node's name",
+    "another process is using this node name",
     // A process or a machine that stood still.
-    "no thread of the data path has taken a turn",
+    "pipelines have blocked all data threads",
 ];
 /// What a node says that cannot come up on a full disk.
 const NO_ROOM: &str = "No space left on device";
@@ -110,7 +110,7 @@ mod tests {
     fn an_error_is_accused_once_unless_a_fault_explains_it() {
         let strange = ["12:00:01 ERROR tenure::x: record 5 lost", "12:00:02 ERROR tenure::x: record 6 lost"];
         assert_eq!(accused(&strange).len(), 1);
-        let full = "tenure: /d/raft.redb could not be written durably: No space; this node cannot go on and ends";
+        let full = "tenure: /d/raft.redb could not be written durably: No space; this node cannot continue";
         assert!(accused(&[full, "12:00:01 INFO tenure::x: well"]).is_empty());
     }
 }

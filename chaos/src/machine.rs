@@ -32,7 +32,7 @@ use crate::{
 type Errand = Box<dyn FnOnce() + Send>;
 
 /// What a process says that ends because it cannot go on.
-const LAST_WORDS: &str = "this node cannot go on";
+const LAST_WORDS: &str = "this node cannot continue";
 
 /// What fills a disk.
 pub(crate) const FILLER: &str = "filler";
@@ -413,7 +413,7 @@ mod tests {
     const CODE_1: i32 = 1 << 8;
     const SIGABRT: i32 = 6;
     const SIGTERM: i32 = 15;
-    const WORDS: &str = "tenure: the disk; this node cannot go on and ends at once";
+    const WORDS: &str = "tenure: the disk; this node cannot continue and is aborting";
 
     fn excused(excuses: Excuses, status: i32, has_served: bool, words: &str) -> bool {
         excuses.of(ExitStatus::from_raw(status), Instant::now(), has_served, words).is_some()
